@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from msgspec import field
+from msgspec import UNSET, UnsetType, field
 
 from fog_common.runtime.machine import (
     Cast,
@@ -28,12 +28,17 @@ from fog_common.runtime.machine import (
     Send,
     Started,
     Waiting,
+    WakeAt,
 )
-from fog_learning.core.evaluation_sums import rated_numbers
+from fog_learning.core.evaluation_sums import federated_numbers, rated_numbers
 from fog_learning.core.ledger import Ledger
 from fog_learning.methods.centralized.messages import AskSamples, NoSamples, Plan, Samples
+from fog_learning.protocols.evaluator.federated import PeerEvaluations
+from fog_learning.protocols.evaluator.messages import ModelRated
 
 OPT = Handle("opt")
+WAIT_S = 300.0
+"""For the next answer in a federated evaluation."""
 
 
 class Center(Machine):
@@ -50,10 +55,16 @@ class Center(Machine):
     counts: dict[int, int] = field(default_factory=dict)
     """slot -> number of its examples."""
     since: float = 0.0
+    evaluation: PeerEvaluations | UnsetType = UNSET
+    """The federated evaluation of the round that has just ended, for which training waits."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         if self.ledger.over:
             return []
+        commands = self._react(event, now)
+        return commands if self.evaluation is UNSET else [*commands, *self._evaluate(self.evaluation, event, now)]
+
+    def _react(self, event: Event, now: float) -> list[Command]:
         match event:
             case Started(roster):
                 self._meet(roster)
@@ -79,12 +90,14 @@ class Center(Machine):
             case Ran(("trained", number), refs, numbers) if number == self.ledger.round:
                 return self._trained(refs, numbers, now)
             case Ran(("rated", number), _, numbers):
-                return self._evaluated(int(number), numbers)
+                return self._evaluated(int(number), rated_numbers(numbers))
             case Failed((what, *_), why):
                 return self.ledger.fail(f"{what} failed in round {self.ledger.round}: {why}")
         return []
 
     def waiting(self, now: float) -> Waiting | None:
+        if self.evaluation is not UNSET:
+            return self.evaluation.waiting("source")
         if self.phase != "collecting":
             return None
         who = tuple(task for task, slot in self.sources.items() if slot not in self.samples)
@@ -128,7 +141,10 @@ class Center(Machine):
         )
         measured = Measure("loss", numbers["loss"])
         rated = self.ledger.rates_here(number)
-        closed = self.ledger.close(record, rate=rated, weights=self.weights)
+        closed = self.ledger.close(record, rate=self.ledger.rates(number), weights=self.weights)
+        if self.ledger.waits_for(number) and not rated:
+            self.evaluation = PeerEvaluations(WAIT_S)
+            return [measured, Save(number), *self.evaluation.begin((0, number), number, self.weights, self.sources, now, "source")]
         rating: list[Command] = [Run("evaluate", {"weights": self.weights}, ("rated", number), {"round": number})] if rated else []
         if not last:
             following: list[Command] = [self._train()]
@@ -136,8 +152,29 @@ class Center(Machine):
             following = [] if rated else self.ledger.finish(self.weights)
         return [measured, *closed, Save(number), *rating, *following]
 
+    def _evaluate(self, evaluation: PeerEvaluations, event: Event, now: float) -> list[Command]:
+        """Go on with the federated evaluation, and after it with the next round."""
+        assert self.weights is not None
+        number, commands = self.ledger.round, list[Command]()
+        match event:
+            case Rewound():
+                commands += evaluation.begin((0, number), number, self.weights, self.sources, now, "source")
+            case Joined(peer) if peer.role == "source":
+                commands += evaluation.again(peer.task, number, self.weights, now)
+            case Left(peer, False):
+                evaluation.left(peer.task, self.ledger.rounds, now)
+            case Delivered(sender, ModelRated(why=why) as answer) if sender in self.sources:
+                if why:
+                    return self.ledger.fail(f"{sender} cannot evaluate the model: {why}")
+                evaluation.heard(sender, answer, now)
+        if (parts := evaluation.ended(now).get(number)) is None:
+            return [*commands, WakeAt(min(evaluation.times()))]
+        self.evaluation, by_slot = UNSET, {slot: parts[task] for slot, task in sorted(self.owners.items()) if task in parts}
+        commands += self._evaluated(number, federated_numbers(by_slot, self.ledger.metrics))
+        return commands if self.ledger.last else [*commands, self._train()]
+
     def _evaluated(self, number: int, numbers: Numbers) -> list[Command]:
-        rated = self.ledger.rate(number, rated_numbers(numbers))
+        rated = self.ledger.rate(number, numbers)
         if not rated or number < self.ledger.rounds:
             return rated
         assert self.weights is not None

@@ -10,6 +10,7 @@ from msgspec import Struct
 from fog_common.runtime.machine import RoundRecord
 from fog_learning.core.costs.demands import TRAIN, UPDATE_FLOPS, Demands, Phase, activations, evaluation, value_bytes, worker_bytes
 from fog_learning.core.costs.traffic import Count, Traffic, target_bytes
+from fog_learning.core.method import ledger_of
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.centralized.messages import Plan
 from fog_learning.models import ModelSpec
@@ -32,6 +33,8 @@ def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[Round
         return None
     steps = plan.round_steps * len(records)
     formula = steps * per_step(spec, int(records[-1].numbers["samples"]), steps, stored, 8 if job.regression else 0).total
+    if job.evaluation.where == "federated":  # one broadcast of the model for each evaluation
+        formula += spec.parameters * value_bytes(job) * sum(ledger_of(job).rates(record.round) for record in records)
     return Count(steps, formula, float(value_bytes(job) * paper(spec, [record.examples for record in records])))
 
 

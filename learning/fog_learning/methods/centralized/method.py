@@ -10,7 +10,7 @@ batch of that step, as fedavg with local_steps: 1 and fcddt do, so all three see
 | train_union| center  | weights, opt?, samples{slot} ...| round, steps       | weights, opt  | loss, examples          |
 | evaluate   | center  | weights                         | round              |               | metrics, loss, examples |
 
-metrics: those of the job's loss, e.g. accuracy.
+metrics: those of the job's loss, e.g. accuracy. With federated evaluation the sources keep their held-out rows, and run `evaluate_local` on them.
 
 The nodes with data are trusted: false rows of one, or values that are not finite, spoil the model or end the job. Each speaks for its own slot only.
 
@@ -31,6 +31,7 @@ from fog_learning.methods.centralized.center import Center
 from fog_learning.methods.centralized.costs import demands, traffic
 from fog_learning.methods.centralized.messages import AskSamples, NoSamples, Plan, Samples
 from fog_learning.methods.centralized.source import SampleSource
+from fog_learning.protocols.evaluator.messages import ModelRated, RateModel
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
@@ -43,8 +44,6 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
 def check(job: JobFile, plan: Struct) -> None:
     if job.privacy.share_samples is not True:
         raise ConfigError("privacy.share_samples: centralized sends the nodes' samples away; that needs `privacy: {share_samples: true}`")
-    if job.evaluation.where == "federated":
-        raise ConfigError("evaluation.where: centralized evaluates where it trains; use central or none, got federated")
 
 
 METHOD = Method(
@@ -56,8 +55,8 @@ METHOD = Method(
         Role("source", SampleSource, bound="slot", talks_to=("center",)),
         Role("center", Center, bound="free", stateful=True, insight=True, talks_to=("source",), casts_to=("source",)),
     ),
-    messages=(AskSamples, Samples, NoSamples),
-    ops=rows("samples", "init", "train_union", "evaluate"),
+    messages=(AskSamples, Samples, NoSamples, RateModel, ModelRated),
+    ops=rows("samples", "init", "train_union", "evaluate", "evaluate_local"),
     root="center",
     build=build,
     sections=("data", "train", "evaluation"),

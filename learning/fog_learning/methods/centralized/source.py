@@ -16,6 +16,7 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_learning.methods.centralized.messages import AskSamples, NoSamples, Samples
+from fog_learning.protocols.evaluator.messages import ModelRated, RateModel
 
 
 class SampleSource(Machine):
@@ -37,6 +38,12 @@ class SampleSource(Machine):
             case Failed(("samples",), why) if self.asked:
                 sender, self.asked, self.since = self.asked, "", now
                 return [Send(sender, NoSamples(self.slot, why))]
+            case Delivered(sender, RateModel(ticket, _, weights)):
+                return [Run("evaluate_local", {"weights": weights}, ("evaluated", sender, *ticket), {"slot": self.slot, "layers": ""})]
+            case Ran(("evaluated", str(center), int(instance), int(request)), _, numbers):
+                return [Send(center, ModelRated((instance, request), numbers))]
+            case Failed(("evaluated", str(center), int(instance), int(request)), why):
+                return [Send(center, ModelRated((instance, request), why=why))]
         return []
 
     def waiting(self, now: float) -> Waiting | None:

@@ -36,8 +36,8 @@ from fog_learning.core.evaluation_sums import federated_numbers, rated_numbers
 from fog_learning.core.ledger import Ledger
 from fog_learning.core.source_contributions import without_parts
 from fog_learning.methods.gossip.collection import TAG, Collection
-from fog_learning.methods.gossip.evaluation import PeerEvaluations
 from fog_learning.methods.gossip.messages import AskModel, Halted, Plan, Report, Told
+from fog_learning.protocols.evaluator.federated import PeerEvaluations
 from fog_learning.protocols.evaluator.messages import ModelRated
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
 from fog_learning.protocols.rounds import origin

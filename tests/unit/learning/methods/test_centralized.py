@@ -43,7 +43,6 @@ def test_without_consent_the_job_is_refused() -> None:
 @pytest.mark.parametrize(
     ("more", "text"),
     [
-        ({"evaluation": Evaluation(where="federated")}, "evaluation.where"),
         ({"stragglers": Stragglers(quorum=0.5)}, "stragglers"),
         ({"method": {"name": "centralized", "round_steps": 0}}, "method.round_steps"),
     ],

@@ -1,4 +1,4 @@
-"""fcddt and gossip with `evaluation.where: federated`: the metrics are those of the result on the nodes' held-out rows together."""
+"""fcddt, centralized and gossip with `evaluation.where: federated`: the metrics are those of the result on the nodes' held-out rows together."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Numbers
 from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile
 from fog_learning.models.build import build
 from fog_learning.training.backends.torch import TorchBackend
@@ -37,7 +38,7 @@ def job_of(method: dict[str, Any], **sections: Any) -> JobFile:
 
 
 def finished(job: JobFile, path: Path) -> tuple[Numbers, Inline, TorchBackend]:
-    role = "front" if job.method["name"] == "fcddt" else "peer"
+    role = {"fcddt": "front", "centralized": "source", "gossip": "peer"}[job.method["name"]]
     slots = {f"{role}-{slot}": slot for slot in range(NODES)}
     backend = TorchBackend(job, slots, NODES, {"toy": str(path)}, env={}, allow_models=["support.modules"])
     inline = Inline(job, backend, NODES)
@@ -122,3 +123,13 @@ def test_the_peers_of_gossip_find_the_metrics_of_the_result(tmp_path: Path, sect
     numbers, inline, backend = finished(job_of({"name": "gossip", "local_steps": 2}, **sections), uncut.toy(tmp_path))
     check_classifier(numbers, backend, lambda x: outputs_of(inline.weights(), x))
     assert "accuracy" in inline.closed[1].numbers
+
+
+def test_the_sources_of_centralized_keep_their_held_out_rows_and_evaluate_on_them(tmp_path: Path) -> None:
+    job = job_of({"name": "centralized", "round_steps": 2}, privacy={"share_samples": True})
+    numbers, inline, backend = finished(job, uncut.toy(tmp_path))
+    check_classifier(numbers, backend, lambda x: outputs_of(inline.weights(), x))
+    assert numbers["samples"] == 140 - sum(len(backend.rows.held(slot)) for slot in range(NODES))
+    method, plan = resolve_method(job)
+    count = method.traffic(job, plan, backend.models.spec, list(inline.closed.values()), 1)  # type: ignore[misc]
+    assert count is not None and count.formula == pytest.approx(sum(inline.sent_bytes.values()), rel=0.06)

@@ -18,7 +18,7 @@ TAGS = {
     "network_aware": "Round Update Trouble RateModel ModelRated Parcel Used Report Flows C U Behind CatchUp",
     "gossip": "Here Silent Model Share Report Trouble Ask Told RateModel ModelRated",
     "fcddt": "Step Go Rows Features Heads Cut Local Trouble Evaluate HeldRows HeldOutputs Evaluated",
-    "centralized": "Ask Samples Trouble",
+    "centralized": "Ask Samples Trouble RateModel ModelRated",
     "fpl": "Return Here Begin Forward Backward Parameters MeanBranch Trouble",
     "split": "Return Here Begin Forward Backward Parameters MeanBranch Trouble",
     "marl": "Muster Mustered Uncalled Draw QValues QSlopes Practised SharedNetwork Play Sight Moves EpisodesOver RoundKept CannotGoOn",

@@ -1,6 +1,6 @@
-"""The observer's side of `evaluation.where: federated`: a model goes to all peers, and each evaluates it on its held-out rows. Pure.
+"""A root's side of `evaluation.where: federated`, outside its rounds: a model goes to all peers with data, and each evaluates it on its held-out rows. Pure.
 
-The observer does not keep the model, so that its checkpoints stay small. A peer that leaves or is silent is missing in that evaluation;
+The root does not keep the model, so that its checkpoints stay small. A peer that leaves or is silent is missing in that evaluation;
 only that of the result waits a little for its return.
 """
 
@@ -32,9 +32,9 @@ class PeerEvaluations(Struct):
     open: dict[int, Request] = field(default_factory=dict)
     """By round."""
 
-    def begin(self, ticket: Ticket, number: int, weights: Ref, peers: Iterable[str], now: float) -> list[Command]:
+    def begin(self, ticket: Ticket, number: int, weights: Ref, peers: Iterable[str], now: float, role: str = "peer") -> list[Command]:
         self.open[number] = Request(ticket, list(peers), now, now + self.wait_s)
-        return [Cast("peer", RateModel(ticket, number, weights))]
+        return [Cast(role, RateModel(ticket, number, weights))]
 
     def again(self, name: str, number: int, weights: Ref, now: float) -> list[Command]:
         """Ask a peer that has come back, unless it has answered."""
@@ -68,9 +68,9 @@ class PeerEvaluations(Struct):
     def times(self) -> list[float]:
         return [time for request in self.open.values() for time in (request.until, *request.away.values())]
 
-    def waiting(self) -> Waiting | None:
+    def waiting(self, role: str = "peer") -> Waiting | None:
         if not self.open:
             return None
         request = self.open[max(self.open)]
         have, who = len(request.parts), (*request.owed, *request.away)
-        return Waiting("the peers' evaluations", have, have + len(who), who, request.since, request.until, "ends without them")
+        return Waiting(f"the {role}s' evaluations", have, have + len(who), who, request.since, request.until, "ends without them")
