@@ -172,8 +172,6 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError("evaluation.where: no node has the examples of all sources (data.local: true); use federated or none")
     if where == "federated" and not job.data.local:
         raise ConfigError("evaluation.where: with data.views the junction's node has the test part of all sources; use central or none")
-    if where == "federated" and job.regression:
-        raise ConfigError("evaluation.where: federated evaluates only classifiers, not regressions; use none")
 
 
 def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:

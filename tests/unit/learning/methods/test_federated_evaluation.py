@@ -1,4 +1,4 @@
-"""fcddt, centralized and gossip with `evaluation.where: federated`: the metrics are those of the result on the nodes' held-out rows together."""
+"""Methods other than the star with `evaluation.where: federated`: the metrics are those of the result on the nodes' held-out rows together."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile
 from fog_learning.models.build import build
+from fog_learning.models.joint import network
+from fog_learning.protocols.vertical.ops.training import joint_of
 from fog_learning.training.backends.torch import TorchBackend
 from support import uncut
 from support.inline import Inline
@@ -38,7 +40,7 @@ def job_of(method: dict[str, Any], **sections: Any) -> JobFile:
 
 
 def finished(job: JobFile, path: Path) -> tuple[Numbers, Inline, TorchBackend]:
-    role = {"fcddt": "front", "centralized": "source", "gossip": "peer"}[job.method["name"]]
+    role = {"fcddt": "front", "gossip": "peer"}.get(job.method["name"], "source")
     slots = {f"{role}-{slot}": slot for slot in range(NODES)}
     backend = TorchBackend(job, slots, NODES, {"toy": str(path)}, env={}, allow_models=["support.modules"])
     inline = Inline(job, backend, NODES)
@@ -133,3 +135,19 @@ def test_the_sources_of_centralized_keep_their_held_out_rows_and_evaluate_on_the
     method, plan = resolve_method(job)
     count = method.traffic(job, plan, backend.models.spec, list(inline.closed.values()), 1)  # type: ignore[misc]
     assert count is not None and count.formula == pytest.approx(sum(inline.sent_bytes.values()), rel=0.06)
+
+
+@pytest.mark.parametrize("name", ["fpl", "split"])
+def test_a_regression_over_several_sources_is_evaluated_in_the_unit_of_its_targets(tmp_path: Path, name: str) -> None:
+    x = np.random.RandomState(0).normal(size=(40, 4))
+    y = 50 + 20 * x[:, :2]
+    np.savez(tmp_path / "toy.npz", x_train=x, y_train=y, id_train=np.arange(40))
+    model = {"name": "mlp", "hidden": [6], "input_shape": [4], "classes": 2}
+    job = job_of({"name": name, "round_steps": 2}, loss="mse", model=model, data={"name": "toy", "local": True})
+    numbers, inline, backend = finished(job, tmp_path / "toy.npz")
+    ids = inline._value("junction", inline.machines["junction"].held_ids)["ids"]  # type: ignore[attr-defined]
+    module = network(joint_of(backend).spec, torch.float64).requires_grad_(False)
+    module.load_state_dict(inline.weights())
+    outputs = module({slot: backend.rows.train(slot).take(torch.from_numpy(backend.rows.find(slot, ids.numpy())[0]))[0] for slot in range(NODES)})
+    assert len(ids) == 12
+    assert numbers["rmse"] == pytest.approx(np.sqrt(np.mean((outputs.numpy() * y.std(0) + y.mean(0) - y[ids]) ** 2)), rel=1e-9)

@@ -17,7 +17,7 @@ from fog_learning.core.method import BY_LOSS
 from fog_learning.core.op import Arguments
 from fog_learning.core.source_contributions import ADDS, SHARE
 from fog_learning.core.torch_weights import Weights
-from fog_learning.protocols.vertical.ops.training import COLUMNS, branch_of, joint_of, segment_of, slots_of
+from fog_learning.protocols.vertical.ops.training import COLUMNS, TARGET_SCALE, branch_of, joint_of, segment_of, slots_of
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.batch_size import evaluation_batch
 from fog_learning.training.segments import evaluated, unpacked
@@ -65,15 +65,20 @@ def _seen_parts(backend: TensorBackend, inputs: dict[str, Any], slots: list[int]
 
 def _sent_parts(backend: TensorBackend, inputs: dict[str, Any], slots: list[int]) -> _Parts:
     """Examples whose features the sources sent. OpError unless there are as many as labels."""
-    labels = inputs["rows"]["labels"].to(backend.device, torch.int64)
+    labels = inputs["rows"]["labels"].to(backend.device, backend.dtype if backend.job.regression else torch.int64)
     held = {slot: unpacked("z", inputs[f"held{slot}"], backend, joint_of(backend).wire) for slot in slots}
     if wrong := [slot for slot, z in held.items() if len(z) != len(labels)]:
         raise OpError(f"slot {wrong[0]} sent features of {len(held[wrong[0]])} examples, the model is evaluated on {len(labels)}")
     size = evaluation_batch(backend)
     features = zip(*(z.split(size) for z in held.values()), strict=True)
-    return _Parts(
-        [dict(zip(slots, each, strict=True)) for each in features], list(labels.split(size)), lambda outputs: scores_of(backend, outputs, labels)
-    )
+
+    def score(outputs: Tensor) -> Numbers:
+        if not backend.job.regression:
+            return scores_of(backend, outputs, labels)
+        shift, divide = inputs["rows"][TARGET_SCALE]
+        return scores_of(backend, *(each.cpu().double().reshape(labels.shape) * divide + shift for each in (outputs, labels)))
+
+    return _Parts([dict(zip(slots, each, strict=True)) for each in features], list(labels.split(size)), score)
 
 
 def _evaluated(backend: TensorBackend, parts: _Parts, segments: list[tuple[nn.Module, Weights]]) -> Numbers:

@@ -41,6 +41,8 @@ from fog_learning.training.segments import evaluated, finite, keep_untrained, le
 
 COLUMNS: Final = "junction.columns."
 """Prefix of the junction layer's columns of a slot."""
+TARGET_SCALE: Final = "target_scale"
+"""Beside the scaled targets of a regression that is evaluated on the sources: their shift and divisor, stacked."""
 
 
 class JointPlan(Protocol):
@@ -176,8 +178,10 @@ def branch_init(backend: TensorBackend, task: str, inputs: dict[str, Any], numbe
 def _rows(backend: TensorBackend, slot: int) -> Weights:
     ids = backend.rows.ids(slot)
     index, _ = backend.rows.find(slot, ids.numpy())
-    y = backend.rows.train(slot).scaled(torch.from_numpy(index))[1]
-    return Weights({"ids": ids, "labels": as_sent(y, backend.models.spec.classes)})
+    rows = backend.rows.train(slot)
+    y = rows.scaled(torch.from_numpy(index))[1]
+    scale = {TARGET_SCALE: torch.stack(rows.targets)} if rows.targets is not None and backend.job.evaluation.where == "federated" else {}
+    return Weights({"ids": ids, "labels": as_sent(y, backend.models.spec.classes), **scale})
 
 
 def try_branch(backend: TensorBackend, slot: int) -> None:
@@ -254,7 +258,10 @@ def align(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
     shuffled = torch.from_numpy(stream("holdout", backend.job.seed).permutation(len(every)))
     count = min(len(every) - 1, max(1, round(share * len(every))))
     held, rest = shuffled[:count].sort().values, shuffled[count:].sort().values
-    return {**_listed("held", "held_ids", every[held], chosen[held]), **_listed("rows", "ids", every[rest], chosen[rest])}, {}
+    outputs = {**_listed("held", "held_ids", every[held], chosen[held]), **_listed("rows", "ids", every[rest], chosen[rest])}
+    if TARGET_SCALE in known[0]:
+        outputs["held"][TARGET_SCALE] = known[0][TARGET_SCALE]
+    return outputs, {}
 
 
 def _listed(both: str, alone: str, ids: Tensor, labels: Tensor) -> dict[str, Any]:
