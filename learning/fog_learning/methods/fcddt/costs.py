@@ -58,7 +58,8 @@ def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[Round
     for (updates, examples), times in Counter((record.updates, record.examples) for record in records).items():  # most rounds are alike
         fronts = max(1, updates)
         batches = [examples / steps / fronts] * fronts
-        formula += times * steps * per_step(spec, plan, batches, size, job.regression).total
+        step = per_step(spec, plan, batches, size, job.regression)
+        formula += times * steps * (step.total + (0.0 if job.participation is None else (fronts - 1) * step.cast))  # no broadcast
         paper_bytes += times * steps * size * paper(spec, first, batches)
     return Count(steps * len(records), formula, paper_bytes)
 
@@ -77,6 +78,8 @@ def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_exampl
 
 def _cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> Demands:
     first, end = cut_at(plan, spec.block_names)
+    chosen = None if job.participation is None else job.participation.among(slots)
+    slots = chosen or slots
     facts, batch = spec.facts(), job.train.batch_size
     front, trunk, tail = (sum(block.flops for block in part) for part in (facts[:first], facts[first:end], facts[end:]))
     local, rest = sum(block.parameters for block in [*facts[:first], *facts[end:]]), sum(block.parameters for block in facts[first:end])
@@ -89,6 +92,7 @@ def _cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: i
     late = 0.0 if spec.factory else float(trunk * n)  # the gradient of the trunk's weights; a custom module computes it at once
     update = Phase("trunk", late + UPDATE_FLOPS * rest)
     down, after = Phase("trunk", 0.0, 0.0, to="front", bytes=rows), _backward(plan, front * batch, local, weights, slots, sync)
+    after = after if chosen is None else tuple(replace(phase, cast=False) for phase in after)
     parts = plan.micro_batches(plan.chosen(slots), plan.chosen(slots) * (rows + labels))
     if plan.frozen:
         cycle: tuple[Phase, ...] = (forward, Phase("trunk", TRAIN * trunk * n + UPDATE_FLOPS * (rest + local * slots), 2))
@@ -112,6 +116,7 @@ def _cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: i
         cycle=cycle,
         cycles=plan.round_steps,
         overlaps=plan.frozen,
+        chosen=chosen,
         waits_for=1.0 - plan.straggler_rate,
         beside=() if plan.frozen else (replace(update, often=1.0 - exact / plan.round_steps),),
         head_start=last

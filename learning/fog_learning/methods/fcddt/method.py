@@ -23,7 +23,8 @@ own mean, N / B_i), then the weights are averaged by examples. This is not exact
 state begins anew after each; the trunk's steps stay the same. frozen_front: Step once, then Go; one step ahead is in flight, which is
 exact because z does not depend on the trunk. u_shaped: the last `tail` blocks, the labels and the loss stay on the node (Rows
 without labels, then Features down and Heads up before Cut); the tail's weights travel with the front's. straggler_rate = a: a step
-goes on with the first ceil((1 - a) p) fronts; N counts their rows only.
+goes on with the first ceil((1 - a) p) fronts; N counts their rows only. With `participation`, each round calls only the fronts that it
+has drawn, and sends Step and Go to each of them in place of a broadcast.
 
 The nodes with data are trusted: false rows of one, or values that are not finite, spoil the model or end the job. Each speaks for its own slot only.
 
@@ -57,7 +58,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
@@ -87,6 +88,7 @@ from fog_learning.methods.fcddt.messages import (
 )
 from fog_learning.methods.fcddt.trunk import Trunk
 from fog_learning.models import MODELS, nominal_spec
+from fog_learning.protocols.rounds.sampling import ClientSampler
 
 EVALUATION_OPS = (
     Op(
@@ -108,7 +110,7 @@ EVALUATION_OPS = (
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     assert isinstance(plan, Plan)
     if peer.role == "trunk":
-        return Trunk(plan=plan, ledger=ledger_of(job))
+        return Trunk(plan=plan, ledger=ledger_of(job), sampler=ClientSampler.of(job) or UNSET)
     return Front(plan=plan, slot=peer.slot)
 
 
@@ -121,6 +123,13 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError("method.sync_every: a frozen front has nothing to sync; remove the key")
     if plan.frozen and plan.u_shaped:
         raise ConfigError("method.u_shaped: the last blocks learn on the nodes, which frozen_front does not allow; set backward: cut_gradient")
+    if job.participation is not None and job.participation.rule.listens:
+        raise ConfigError(
+            f"participation.by: {job.participation.by} judges a node by its own update, but the fronts of fcddt take every step together, "
+            "so that none has an update or a duration of its own; choose random or fair"
+        )
+    if job.participation is not None and job.participation.grants:
+        raise ConfigError("participation.grants: a grant is for one upload in a round, but the fronts of fcddt send in every step; remove the key")
     entry = MODELS.get(str(job.model.get("name")))
     if plan.cut == AUTO and entry is None:
         raise ConfigError("method.cut: auto needs a built-in model; name the last block of your module that runs on the nodes (`fogctl models show`)")
@@ -179,7 +188,7 @@ METHOD = Method(
     ),
     root="trunk",
     build=build,
-    sections=("data", "train", "evaluation"),
+    sections=("data", "train", "participation", "evaluation"),
     headline=(RATING, LOSS),
     check=check,
     idle=idle,

@@ -38,6 +38,7 @@ from fog_learning.core.evaluation_sums import federated_numbers, rated_numbers
 from fog_learning.core.ledger import Ledger
 from fog_learning.methods.fcddt.evaluation import TrunkEvaluation
 from fog_learning.methods.fcddt.messages import MICRO_BATCHES, Cut, Evaluate, Features, FrontRows, Go, Heads, Local, NoStep, Plan, Step
+from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.sums import Sums
 
 LOCAL, TRUNK, OPT, GRAPH = (Handle(name) for name in ("local", "trunk", "opt", "graph"))
@@ -80,6 +81,8 @@ class Trunk(Machine):
     since: float = 0.0
     evaluation: TrunkEvaluation | UnsetType = UNSET
     """The federated evaluation of the round that has just ended, in the phase `evaluating`."""
+    sampler: ClientSampler | UnsetType = UNSET
+    """Chooses the fronts of each round, in a job with `participation`."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         if self.ledger.over:
@@ -102,9 +105,13 @@ class Trunk(Machine):
                 return self._end() if self.phase == "ending" else [*self._begin(now), *self._evaluation()]
             case Joined(peer) if peer.role == "front":
                 self.fronts[peer.task] = peer.slot
+                if self.sampler is not UNSET:
+                    self.sampler.meet([peer])
                 return self._joined(peer, now)
             case Left(peer, in_order) if peer.role == "front":
                 self.fronts.pop(peer.task, None)
+                if self.sampler is not UNSET and not in_order:
+                    self.sampler.lose(peer.slot)
                 if in_order and self._can_take_again():  # Joined follows with a new instance, which sends the same rows
                     self.rows.get(self.number, {}).pop(peer.slot, None)
                     return []
@@ -178,13 +185,36 @@ class Trunk(Machine):
 
     def _meet(self, roster: tuple[Peer, ...]) -> None:
         self.fronts = {peer.task: peer.slot for peer in roster if peer.role == "front"}
+        if self.sampler is not UNSET:
+            self.sampler.live = {}
+            self.sampler.meet(peer for peer in roster if peer.role == "front")
         me = next((peer for peer in roster if peer.role == "trunk"), None)
         self.life = "" if me is None else f"{me.node}.{me.incarnation}.{me.since}"
+
+    def _called(self) -> dict[int, str]:
+        """Slot -> task of the live fronts that this round calls."""
+        chosen = None if self.sampler is UNSET else self.sampler.chosen
+        return {slot: task for task, slot in self.fronts.items() if chosen is None or slot in chosen}
+
+    def _sample(self) -> None:
+        """Choose the fronts of a new round, and further ones while none of the chosen can take a step."""
+        if self.sampler is UNSET:
+            return
+        if self.sampler.round != self.progress():
+            self.sampler.open(self.progress())
+        while not self._called().keys() - self.troubled.keys() and self.sampler.widen():
+            pass
+
+    def _tell(self, message: Step | Go) -> list[Command]:
+        """A broadcast, unless only some fronts are called."""
+        if self.sampler is UNSET:
+            return [Cast("front", message, latest=True)]
+        return [Send(task, message, latest=True) for _, task in sorted(self.active.items())]
 
     def _joined(self, peer: Peer, now: float) -> list[Command]:
         if self.phase == "idle":
             return self._begin(now)
-        if not self._can_take_again():
+        if not self._can_take_again() or peer.slot not in self._called():
             return []  # the front takes part from the next Step on
         self.active[peer.slot] = peer.task
         self.rows.get(self.number, {}).pop(peer.slot, None)
@@ -218,7 +248,7 @@ class Trunk(Machine):
         self._clear(now)
         self.attempt += 1
         self.phase = "rows"
-        return [Measure("repeated_steps", 1), Cast("front", Go(self.life, self.number, self.attempt, self.number), latest=True)]
+        return [Measure("repeated_steps", 1), *self._tell(Go(self.life, self.number, self.attempt, self.number))]
 
     def _takes_locals(self) -> bool:
         return self.phase == "locals" or (self.phase == "applying" and self.plan.own) or (self.phase == "computing" and self.plan.pipelines)
@@ -257,13 +287,14 @@ class Trunk(Machine):
         if len(self.troubled) and all(slot in self.troubled for slot in self.fronts.values()) and self.fronts:
             slot = min(self.troubled)
             return self.ledger.fail(f"no front can continue in step {self.number}: slot {slot}: {self.troubled[slot]}")
-        self.active = {slot: task for task, slot in self.fronts.items() if slot not in self.troubled}
+        self._sample()
+        self.active = {slot: task for slot, task in self._called().items() if slot not in self.troubled}
         if not self.active:
             self.phase = "idle"
             return []
         self.attempt += 1
         self.phase = "rows"
-        return [Cast("front", self._call(), latest=True)]
+        return self._tell(self._call())
 
     def _rows_came(self, sender: str, rows: FrontRows, now: float) -> list[Command]:
         if rows.life != self.life or self.active.get(rows.slot) != sender:
@@ -407,12 +438,13 @@ class Trunk(Machine):
 
     def _next(self, now: float) -> list[Command]:
         on_their_own = self.plan.own and not self.plan.is_sync(self.number - 1)
-        joined = any(self.active.get(slot) != task for task, slot in self.fronts.items())
-        if not self.active or not (on_their_own or self.plan.frozen) or (self.plan.frozen and joined):
+        joined = any(self.active.get(slot) != task for slot, task in self._called().items())
+        unsampled = self.sampler is not UNSET and self.sampler.round != self.progress()
+        if not self.active or unsampled or not (on_their_own or self.plan.frozen) or (self.plan.frozen and joined):
             return self._begin(now)
         self._clear(now)
         self.phase = "rows"
-        go: list[Command] = [Cast("front", Go(self.life, self.number, self.attempt, self._until()), latest=True)] if self.plan.frozen else []
+        go = self._tell(Go(self.life, self.number, self.attempt, self._until())) if self.plan.frozen else []
         return [*go, *self._compute_if_ready(now)]
 
     # -- a round -----------------------------------------------------------------------
@@ -421,6 +453,8 @@ class Trunk(Machine):
         number = (self.number - 1) // self.plan.round_steps
         record, self.sums = self.sums.record(number, now), Sums()
         self.ledger.round = number
+        if self.sampler is not UNSET:
+            self.sampler.note(UNSET)
         closed = self.ledger.close(record, rate=self.ledger.rates(number))
         if self.ledger.waits_for(number) and self.ledger.evaluation.where == "federated":
             return [*self._ask_fronts(now), Save(number)]

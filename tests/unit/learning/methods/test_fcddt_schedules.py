@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from fog_common.errors import OpError
 from fog_common.runtime.machine import (
@@ -14,6 +15,7 @@ from fog_common.runtime.machine import (
     Save,
 )
 from fog_common.telemetry.metrics import refused
+from fog_learning.job.participation import Participation, lot
 from fog_learning.job.sections import Evaluation
 from fog_learning.methods.fcddt.front import Front
 from fog_learning.methods.fcddt.trunk import Trunk
@@ -114,6 +116,24 @@ def test_a_federated_evaluation_is_of_its_own_rounds_weights_in_any_schedule(kin
         if faults in ("calm", "noisy"):
             answers = {sum(name.startswith("own/") for name in record.numbers) for record in history}
             assert answers == {2 if "stragglers" in kind else 4}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("faults", few(FAULTS, 2))
+@pytest.mark.parametrize("kind", few(["frozen", "sync2", "exact", "u-shaped-sync2", "stragglers-sync4"], 1, 2))
+def test_with_sampling_the_steps_of_a_round_are_those_of_the_drawn_fronts(kind: str, faults: str) -> None:
+    method = KINDS[kind]
+    table = ops(own=method.get("sync_every", 1) > 1, frozen="backward" in method)
+    for seed in range(3):
+        sampled = replace(job(evaluation=Evaluation("federated", every=2), **method), participation=Participation(count=2), seed=seed)
+        schedule = Schedule(sampled, 4, table, seed, FAULTS[faults], Watch())
+        finish = schedule.run()
+        assert finish.why == "" and isinstance(result := finish.refs["weights"], Blob), f"seed {seed}: {finish.why}"
+        log = schedule.contents[result.digest]["log"]
+        assert [step for step, _ in log] == list(range(1, 13)), f"seed {seed}"
+        for step, slots in log if faults in ("calm", "noisy") else ():
+            drawn = sorted(sorted(range(4), key=lambda slot: lot(seed, (step + 3) // 4, slot))[:2])
+            assert set(slots) <= set(drawn) if "stragglers" in kind else slots == drawn, f"seed {seed}, step {step}"
 
 
 @pytest.mark.parametrize("op", ["front_evaluate", "trunk_evaluate"])

@@ -10,17 +10,20 @@ from typing import Any
 
 import pytest
 import torch
+from msgspec.structs import replace
 from torch.utils.flop_counter import FlopCounterMode
 
 from fog_common.errors import OpError
 from fog_learning.core.registry import resolve_method
 from fog_learning.core.torch_weights import Weights
+from fog_learning.job.participation import Participation, lot
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.centralized import costs as centralized_traffic
 from fog_learning.methods.fcddt import costs as fcddt_traffic
 from fog_learning.methods.fcddt.messages import Plan
 from fog_learning.methods.fcddt.ops import packed
 from fog_learning.models import resolve_model
+from fog_learning.models.build import build
 from fog_learning.protocols.star import traffic as fedavg_traffic
 from fog_learning.training.backends.torch import TorchBackend
 from support import uncut
@@ -95,6 +98,25 @@ def test_every_cut_with_every_optimizer_on_every_number_of_nodes(
     toy: Path, model: str, cut: int, shaped: bool, optimizer: str, nodes: int, dtype: str
 ) -> None:
     assert distance(toy, model, cut, shaped, optimizer, nodes, dtype) < BOUNDS[dtype]
+
+
+def test_with_sampling_a_step_is_that_of_the_uncut_model_on_the_drawn_nodes(toy: Path) -> None:
+    job = replace(job_for("mlp", "sgd", 4, "float64", steps=8, round_steps=2), participation=Participation(count=2))
+    backend, expected = backend_of(job, toy, 4), []
+    losses, inline = losses_of(job, toy, 4, backend)
+    module = build(backend.models.spec, seed=job.seed, dtype=torch.float64)
+    optimizer = torch.optim.SGD(module.parameters(), lr=job.train.lr)
+    for step in range(8):
+        drawn = sorted(range(4), key=lambda slot: lot(job.seed, 1 + step // 2, slot))[:2]
+        x, y = map(torch.cat, zip(*(backend.batches.at(slot, step) for slot in drawn), strict=True))
+        loss = torch.nn.functional.cross_entropy(module(x), y)
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        expected.append(float(loss.detach()))
+    assert worst(losses, expected) < 1e-12
+    count = fcddt_traffic.traffic(job, resolve_method(job)[1], backend.models.spec, list(inline.closed.values()), None)
+    assert count is not None and count.formula == pytest.approx(sum(inline.sent_bytes.values()), rel=0.03)
 
 
 def test_the_cases_hold_every_pair_that_matters() -> None:
