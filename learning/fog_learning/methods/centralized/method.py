@@ -66,4 +66,10 @@ METHOD = Method(
     traffic=traffic,
     autoencoders=True,
     side_heads=True,
+    refuses={
+        "learner": "trains on the samples of all nodes in one place, and a Learner never hands out its samples",
+        **dict.fromkeys(("server_optimizer", "strategy", "robust_rule"), "trains one model in one place, so there are no updates to combine"),
+        **dict.fromkeys(("sampling", "asynchrony"), "collects the samples once, and no node takes part in its rounds"),
+        "compression": "sends samples, which are no change of a common model that a codec could encode",
+    },
 )

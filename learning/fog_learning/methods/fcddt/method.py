@@ -89,6 +89,7 @@ from fog_learning.methods.fcddt.messages import (
 from fog_learning.methods.fcddt.trunk import Trunk
 from fog_learning.models import MODELS, nominal_spec
 from fog_learning.protocols.rounds.sampling import ClientSampler
+from fog_learning.protocols.vertical.settings import CUT_MODEL
 
 EVALUATION_OPS = (
     Op(
@@ -196,4 +197,5 @@ METHOD = Method(
     demands=demands,
     traffic=traffic,
     segments=Segments("cut", cut),
+    refuses={**CUT_MODEL, "robust_rule": "computes one gradient on the rows of all nodes together, so the trunk has no updates of nodes to compare"},
 )

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from fog_learning.core.method import LOSS, RATING, Method, Segments
 from fog_learning.protocols.vertical.costs import demands, joining, traffic
-from fog_learning.protocols.vertical.settings import MESSAGES, JointSettings, build, check, cut, idle, ops, preflight, roles, shapes
+from fog_learning.protocols.vertical.settings import MESSAGES, REFUSES, JointSettings, build, check, cut, idle, ops, preflight, roles, shapes
 
 
 class JunctionLayer(Struct, frozen=True, forbid_unknown_fields=True):
@@ -71,4 +71,5 @@ METHOD = Method(
     segments=Segments("junction.before", cut, joining, shapes),
     lockstep=True,
     branches=True,
+    refuses=REFUSES,
 )

@@ -167,5 +167,10 @@ METHOD = Method(
     side_heads=True,
     learners=True,
     variant=variant,
+    refuses={
+        **dict.fromkeys(("server_optimizer", "strategy"), "has no server and no common model, but only weighted means among neighbours"),
+        "sampling": "has no server that calls some of the nodes, and its mixing weights keep the mean only if all neighbours take part",
+        "asynchrony": "keeps the mean of the models only because both ends of a link mix the models of the same turn",
+    },
 )
 COMPRESSED = METHOD.holding(CODING_COPIES, "peer")

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from fog_learning.core.method import LOSS, RATING, Method, Segments
 from fog_learning.protocols.vertical.costs import demands, joining, traffic
-from fog_learning.protocols.vertical.settings import MESSAGES, JointSettings, build, check, cut, idle, ops, preflight, roles, shapes
+from fog_learning.protocols.vertical.settings import MESSAGES, REFUSES, JointSettings, build, check, cut, idle, ops, preflight, roles, shapes
 
 
 class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -51,4 +51,5 @@ METHOD = Method(
     segments=Segments("before", cut, joining, shapes),
     lockstep=True,
     branches=True,
+    refuses=REFUSES,
 )

@@ -11,6 +11,7 @@ from fog_common.config import suggest
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.costs.cut_codecs import CutCodec, check_cut_codec
+from fog_learning.core.features import Feature
 from fog_learning.core.method import AUTO, ModelFacts, Role, ledger_of
 from fog_learning.core.op_table import Op, rows
 from fog_learning.job.idle import Idle
@@ -26,6 +27,21 @@ from fog_learning.protocols.vertical.segment import SegmentTask
 from fog_learning.protocols.vertical.source import ViewSource
 
 MESSAGES = (Return, AtLabel, Begin, Forward, Backward, Parameters, MeanBranch, StepTrouble)
+
+_ONE_OPTIMIZER = "takes each step with the one optimiser of `train`, and makes no updates of nodes that a server could combine"
+CUT_MODEL: dict[Feature, str] = {
+    "learner": "passes activations and gradients between the parts of a model, and a Learner offers only whole rounds of training",
+    "server_optimizer": _ONE_OPTIMIZER,
+    "strategy": _ONE_OPTIMIZER,
+    "asynchrony": "needs the forward and backward pass of all parts on the same weights, so that a stale part has no valid gradient",
+    "compression": "sends activations and gradients, which are no changes of a common model (method.wire compresses the activations)",
+}
+"""Why a method that cuts the model lacks a feature."""
+REFUSES: dict[Feature, str] = {
+    **CUT_MODEL,
+    "robust_rule": "gets different features from each source, which are no estimates of one value that a rule could compare",
+    "sampling": "joins the features of all sources for each example, so that leaving one out changes the model's input and not its sample",
+}
 
 
 class SourceRules(Struct, frozen=True, forbid_unknown_fields=True):
