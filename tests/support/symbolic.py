@@ -108,7 +108,7 @@ def ops(own: bool = False, frozen: bool = False) -> dict[str, Op]:
             return {"rows": [slot, batch, inputs["local"]["at"]], "outputs": seen}, {}
         (steps,) = set(seen)
         assert own or frozen or steps == inputs["local"]["at"], "front and trunk are of different steps"
-        return {}, {"accuracy": steps / 100, "loss": 0.5, "examples": float(batch)}
+        return {"outputs": []}, {"accuracy": steps / 100, "loss": 0.5, "examples": float(batch)}
 
     return {
         "front_evaluate": front_evaluate,

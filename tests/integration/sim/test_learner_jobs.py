@@ -18,6 +18,7 @@ from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.local import run_local
 from fog_sim.world import Simulation
+from support.few import few
 from support.learner_jobs import PROJECT, faulty_spec, learner_spec, line_of
 from support.paths import ROOT
 
@@ -66,6 +67,15 @@ def test_a_learner_learns(keys):
     status, _ = simulated(learner_spec(learner=MAE, train={"rounds": 12}, **keys))
     assert status["state"] == "finished", status["line"]
     assert status["history"][-1]["mae"] < 0.3  # the first weights have about 3
+
+
+@pytest.mark.parametrize("keys", few([{"compression": {"up": {"quantize": 8}}}, {}], 0, 1), ids="-".join)
+def test_the_peers_of_gossip_evaluate_the_result_by_their_learners(keys):
+    module = importlib.util.module_from_spec(found := importlib.util.spec_from_file_location("linear", PROJECT / "linear.py"))
+    found.loader.exec_module(module)
+    run = run_local(job_from(learner_spec(learner=MAE, method=GOSSIP, evaluation={"where": "federated"}, **keys)), 3)
+    rows, metrics = zip(*(module.Linear(foglearn.Context(slot, 3)).evaluate(dict(run.weights)) for slot in range(3)), strict=True)
+    assert run.history[-1].numbers["mae"] == pytest.approx(np.average([each["mae"] for each in metrics], weights=rows))
 
 
 def test_the_example_of_the_manual_runs(tmp_path):

@@ -70,7 +70,9 @@ class FrontEvaluation(Struct):
     batch: int = 0
     """The batch whose activations are computed, or are with the trunk."""
     outputs: Handle | None = None
-    """The model's outputs for the batches before it; None while an op runs, and at the end."""
+    """The model's outputs for the batches before it. The host drops values that no state names."""
+    waits: bool = False
+    """For the trunk's outputs."""
 
     def run(self, refs: dict[str, Ref]) -> Run:
         tag, numbers = (TAG, self.call.life, self.call.attempt, self.batch), {"slot": self.slot, "batch": self.batch}
@@ -80,12 +82,13 @@ class FrontEvaluation(Struct):
         at = (self.call.life, self.call.attempt)
         match event:
             case Ran(tag, refs) if tag == (TAG, *at, self.batch) and "rows" in refs:
-                self.outputs = OUTPUTS
+                self.outputs, self.waits = OUTPUTS, True
                 return [Send(self.trunk, HeldRows(*at, self.batch, refs["rows"]), once=True)]
-            case Delivered(_, HeldOutputs(life, attempt, batch, features)) if (life, attempt, batch) == (*at, self.batch) and self.outputs:
-                self.batch, self.outputs = self.batch + 1, None
+            case Delivered(_, HeldOutputs(life, attempt, batch, features)) if (life, attempt, batch) == (*at, self.batch) and self.waits:
+                self.batch, self.waits = self.batch + 1, False
                 return [self.run({"features": features, "outputs": OUTPUTS})]
             case Ran(tag, _, numbers) if tag == (TAG, *at, self.batch):
+                self.outputs = None
                 return [Send(self.trunk, Evaluated(*at, numbers))]
             case Failed(tag, why) if tag == (TAG, *at, self.batch):
                 return [Send(self.trunk, Evaluated(*at, why=why or "it failed"))]

@@ -47,7 +47,7 @@ Inputs and outputs below are refs.
 | split_mean     | trunk   | local{slot} ...                         | examples{slot} ...            | local                        |                |
 | split_join     | trunk   | local, trunk                            | copy                          | weights (the whole model)    |                |
 | evaluate       | trunk   | weights                                 | round                         |                              | metrics, loss, examples |
-| front_evaluate | front   | local, features?, outputs?              | slot, batch                   | rows and outputs, or at last none | at last metrics, loss, examples |
+| front_evaluate | front   | local, features?, outputs?              | slot, batch                   | outputs, and rows until the end | at last metrics, loss, examples |
 | trunk_evaluate | trunk   | trunk, rows                             |                               | features                     |                |
 
 Ops read the job (model, cut, wire, optimiser). own = 1: gradients are scaled to each node's own mean. `loss` of front_head is the

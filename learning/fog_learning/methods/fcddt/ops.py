@@ -265,7 +265,7 @@ def split_join(backend: TensorBackend, task: str, inputs: dict[str, Any], number
 def front_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """Add the trunk's `features` of the last batch of held-out rows to `outputs`, in place, and give rows: z (B, Z) of batch number `batch`.
 
-    After the last batch it gives no refs, but the part of all held-out rows (`core.evaluation_sums`).
+    After the last batch it gives no rows, but the part of all held-out rows (`core.evaluation_sums`).
     """
     rows, size, batch = backend.rows.held(backend.slot_of(task, numbers)), evaluation_batch(backend), int(numbers["batch"])
     outputs = inputs["outputs"] if batch else Weights()
@@ -280,10 +280,10 @@ def front_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], nu
         x, _ = rows.take(slice(batch * size, (batch + 1) * size))
         return {"rows": Weights({"z": _evaluated(backend, "front", inputs["local"], x)}), "outputs": outputs}, {}
     if not len(rows):
-        return {}, {EXAMPLES: 0.0}
+        return {"outputs": outputs}, {EXAMPLES: 0.0}
     whole = torch.cat([outputs[f"output{each}"] for each in range(1, batch + 1)])
     loss = sum(float(outputs[f"loss{each}"]) for each in range(1, batch + 1))
-    return {}, {**scores_of(backend, *rows.in_own_unit(whole)), "loss": loss / len(rows), EXAMPLES: float(len(rows))}
+    return {"outputs": Weights()}, {**scores_of(backend, *rows.in_own_unit(whole)), "loss": loss / len(rows), EXAMPLES: float(len(rows))}
 
 
 def trunk_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:

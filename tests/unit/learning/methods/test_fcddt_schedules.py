@@ -109,7 +109,8 @@ def test_a_federated_evaluation_is_of_its_own_rounds_weights_in_any_schedule(kin
         schedule = Schedule(job(evaluation=Evaluation("federated", keep_best=True), **method), 4, table, seed, FAULTS[faults], Watch())
         finish = schedule.run()
         assert finish.why == "", f"seed {seed}: {finish.why}"
-        assert isinstance(result := finish.refs["weights"], Blob)
+        result = finish.refs["weights"]
+        assert isinstance(result, Blob)
         assert [step for step, _ in schedule.contents[result.digest]["log"]] == list(range(1, 13)), f"seed {seed}"
         history = schedule.seats["trunk"].history
         assert [record.numbers.get("accuracy") for record in history] == pytest.approx([0.04, 0.08, 0.12]), f"seed {seed}"
@@ -128,7 +129,9 @@ def test_with_sampling_the_steps_of_a_round_are_those_of_the_drawn_fronts(kind: 
         sampled = replace(job(evaluation=Evaluation("federated", every=2), **method), participation=Participation(count=2), seed=seed)
         schedule = Schedule(sampled, 4, table, seed, FAULTS[faults], Watch())
         finish = schedule.run()
-        assert finish.why == "" and isinstance(result := finish.refs["weights"], Blob), f"seed {seed}: {finish.why}"
+        assert finish.why == "", f"seed {seed}: {finish.why}"
+        result = finish.refs["weights"]
+        assert isinstance(result, Blob)
         log = schedule.contents[result.digest]["log"]
         assert [step for step, _ in log] == list(range(1, 13)), f"seed {seed}"
         for step, slots in log if faults in ("calm", "noisy") else ():

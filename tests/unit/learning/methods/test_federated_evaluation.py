@@ -18,6 +18,7 @@ from fog_learning.models.build import build
 from fog_learning.models.joint import network
 from fog_learning.protocols.vertical.ops.training import joint_of
 from fog_learning.training.backends.torch import TorchBackend
+from fog_sim.local import run_local
 from support import uncut
 from support.inline import Inline
 
@@ -71,6 +72,12 @@ def test_the_fronts_find_the_metrics_of_the_joined_model(tmp_path: Path, keys: d
     numbers, inline, backend = finished(job_of({"name": "fcddt", "round_steps": 2, **keys}), uncut.toy(tmp_path))
     check_classifier(numbers, backend, lambda x: outputs_of(inline.weights(), x))
     assert all("accuracy" in inline.closed[number].numbers for number in (1, 2))
+
+
+def test_a_simulated_fleet_evaluates_on_its_fronts_in_several_batches() -> None:
+    keys = {"model": {"name": "mlp", "hidden": [8, 8]}, "data": {"name": "digits", "train_limit": 90}}
+    run = run_local(job_of({"name": "fcddt", "round_steps": 2, "u_shaped": True}, **keys), NODES)
+    assert [sorted(name for name in record.numbers if name.startswith("own/")) for record in run.history] == [["own/0", "own/1", "own/2"]] * 2
 
 
 def test_no_label_leaves_a_u_shaped_front_and_no_weight_of_the_trunk_reaches_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -141,7 +148,7 @@ def test_the_sources_of_centralized_keep_their_held_out_rows_and_evaluate_on_the
 def test_a_regression_over_several_sources_is_evaluated_in_the_unit_of_its_targets(tmp_path: Path, name: str) -> None:
     x = np.random.RandomState(0).normal(size=(40, 4))
     y = 50 + 20 * x[:, :2]
-    np.savez(tmp_path / "toy.npz", x_train=x, y_train=y, id_train=np.arange(40))
+    np.savez(tmp_path / "toy.npz", x_train=x, y_train=y, id_train=np.arange(40), x_test=x[:4], y_test=y[:4])
     model = {"name": "mlp", "hidden": [6], "input_shape": [4], "classes": 2}
     job = job_of({"name": name, "round_steps": 2}, loss="mse", model=model, data={"name": "toy", "local": True})
     numbers, inline, backend = finished(job, tmp_path / "toy.npz")
