@@ -23,8 +23,7 @@ from fog_common.wire.serving import Datatype, ServedColumn, Signature, TensorSpe
 from fog_common.wire.types import FEW, LARGEST, Dims, Whole, Word
 from fog_learning.data.served_columns import cells, column_inputs, fits, is_by_name, lacking_columns
 from fog_learning.serving.inference.checks import ITEM_BYTES
-from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferTensor
-from fog_learning.serving.inference.texts import MOST_TEXTS, packed_texts
+from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, MOST_TEXTS, InferTensor, packed_texts
 
 MOST_CELLS: Final = 200_000
 """Values of a request by name. Each becomes an object, on the thread of the server."""

@@ -16,8 +16,7 @@ from fog_agent.http.values import best_columns, to_json
 from fog_common.runtime.requests import Offering
 from fog_common.wire.serving import Signature
 from fog_learning.data.served_columns import column_order
-from fog_learning.serving.inference.messages import InferAnswer, InferTensor
-from fog_learning.serving.inference.texts import packed_texts
+from fog_learning.serving.inference.messages import InferAnswer, InferTensor, packed_texts
 
 CLASS: Final = "class"
 ORDER: Final = "column_order"

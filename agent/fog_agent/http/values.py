@@ -14,8 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from fog_common.wire.serving import Datatype
-from fog_learning.serving.inference.messages import InferTensor
-from fog_learning.serving.inference.texts import unpacked_texts
+from fog_learning.serving.inference.messages import InferTensor, unpacked_texts
 
 PIECE_BYTES: Final = 65_536
 _FLOATS: Final = msgspec.json.Decoder(list[float])

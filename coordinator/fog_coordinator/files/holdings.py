@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from fog_common.errors import FogError, WireError
 from fog_common.files.check import DigestCheck
@@ -16,10 +16,20 @@ from fog_common.wire.api.files import UploadState
 from fog_common.wire.pieces import PieceLack
 from fog_common.wire.serving import StoredFile
 from fog_coordinator.accounts.rate_limit import RateLimit
-from fog_coordinator.files.grants import FileGrant
 from fog_coordinator.files.uploads import FilePeer, Uploads
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import EffectQueue, EraseFiles
+
+
+class FileGrant(NamedTuple):
+    """The coordinator's files that one peer may read."""
+
+    digests: Collection[str] = ()
+    holder: Holder | None = None
+    """Of the peer's certificate, for which the pieces are sealed."""
+    unsealed: Collection[str] = ()
+    """Those of the digests that a job names which began unsealed: they go to a node without a certificate, too."""
+
 
 BYTES_PER_S: Final = 100_000_000
 """Mean rate at which one file is read again and again, at most."""

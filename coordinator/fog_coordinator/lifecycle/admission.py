@@ -14,6 +14,7 @@ from fog_coordinator.placement.eligible import (
     TaskNeeds,
     barred,
     eligible,
+    most_alike,
     occupied,
     refusals,
     role_needs,
@@ -26,7 +27,6 @@ from fog_coordinator.placement.eligible import (
 )
 from fog_coordinator.placement.free import FreeTask, free_tasks, worker_bytes
 from fog_coordinator.placement.groups import group_on, ungrouped
-from fog_coordinator.placement.places import most_alike
 from fog_coordinator.serving.members import first_seats
 from fog_coordinator.serving.state import Serving
 from fog_coordinator.state.job_table import JobTable

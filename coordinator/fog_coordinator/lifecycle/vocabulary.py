@@ -10,7 +10,7 @@ from fog_coordinator.lifecycle.consistency import own_examples, raw_inputs
 from fog_coordinator.state.job_table import Entry
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
-from fog_learning.core.result_layout import shared_layout
+from fog_learning.core.model_card import shared_layout
 from fog_learning.data.columns import fleet_vocabulary, is_widened, kinds_of, model_for, widened
 from fog_learning.models import resolve_model
 

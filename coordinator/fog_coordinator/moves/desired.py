@@ -20,7 +20,7 @@ from fog_common.wire.messages import Desired, DesiredJob, Placement, WorkerState
 from fog_common.wire.parts import smallest
 from fog_common.wire.table_delta import header
 from fog_common.wire.types import FEW, LARGEST
-from fog_coordinator.files.grants import FileGrant
+from fog_coordinator.files.holdings import FileGrant
 from fog_coordinator.moves.contacts import Contacts
 from fog_coordinator.moves.excerpts import Excerpt, Excerpts
 from fog_coordinator.serving.deployment import deployment_of

@@ -12,9 +12,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_coordinator.placement import planner
+from fog_coordinator.placement.eligible import described
 from fog_coordinator.placement.free import MOST_ASSIGNMENTS, FreeTask, worker_bytes
 from fog_coordinator.placement.greedy import room_for_all
-from fog_coordinator.placement.places import described
 from fog_coordinator.placement.planner import Plan
 from fog_coordinator.placement.simple import rank
 from fog_coordinator.state.jobs import Job

@@ -7,7 +7,7 @@ there at all (`absent`) is decided here and nowhere else.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, Literal
 
 import msgspec
@@ -22,7 +22,6 @@ from fog_common.wire.versions import cannot_seal, cannot_serve_strings
 from fog_coordinator.lifecycle.consistency import misfit
 from fog_coordinator.placement import planner
 from fog_coordinator.placement.free import worker_bytes
-from fog_coordinator.placement.places import described
 from fog_coordinator.serving.state import ServedVersion
 from fog_coordinator.state.jobs import Job, Refuser
 from fog_coordinator.state.nodes import Node
@@ -36,6 +35,29 @@ from fog_learning.core.registry import method_of
 from fog_learning.job.place import Place
 from fog_learning.job.sections import JobFile, Nodes, Placing, Where
 from fog_learning.models.groups import job_of
+
+
+def most_alike(node: Node, others: Sequence[int], need: int) -> int | None:
+    """Number of tasks of one kind that fit on the node in one worker; None: any number. others: needs of the job's other tasks there; need:
+    bytes of a worker for one task of the kind alone, 0 = unknown."""
+    free = node.free_bytes
+    if free is None or not need:
+        return None
+    first = worker_bytes([*others, need])
+    if first > free:
+        return 0
+    more = worker_bytes([*others, need, need]) - first
+    return 1 + (free - first) // more if more > 0 else None
+
+
+def described(rules: Where) -> str:
+    """'of tier fog, with label gpu=yes': what `placement` asks for, for a person."""
+    parts = [f"named {', '.join(rules.names)}"] if rules.names else []
+    parts += [f"of tier {' or '.join(rules.tier)}"] if rules.tier else []
+    parts += [f"of site {' or '.join(rules.site)}"] if rules.site else []
+    parts += [f"with label {key}={wanted}" for key, wanted in rules.labels.items()]
+    return ", ".join(parts) or "of any kind"
+
 
 Kind = Literal["unseen", "offline", "leaving", "unheard", "busy", "record", "torch", "onnx", "scale", "constraint", "memory", "refused", "data"]
 Bound = Literal["slot", "free", "tree"]

@@ -16,8 +16,7 @@ from fog_common.ids import TIERS
 from fog_common.wire.consent import Sharer, request_refusal
 from fog_common.wire.types import LARGEST
 from fog_coordinator.placement import simple
-from fog_coordinator.placement.eligible import TaskNeeds, admits, barred, is_there, refusals, where_of
-from fog_coordinator.placement.places import described
+from fog_coordinator.placement.eligible import TaskNeeds, admits, barred, described, is_there, refusals, where_of
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.registry import Registry

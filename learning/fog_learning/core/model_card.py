@@ -6,7 +6,7 @@ A card may come from anybody. `path` names the result in errors; weights are ten
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import cycle, islice
 from pathlib import Path
 from typing import Any, Final
@@ -22,16 +22,26 @@ from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD, FORMAT_KEY, ModelCard, Version1Data
 from fog_common.wire.inputs import Inputs, Scale
 from fog_common.wire.own_models import overlaid
+from fog_common.wire.tensors import layout
 from fog_learning.core import model_card_v1
 from fog_learning.core.registry import method_of, plan_of
 from fog_learning.data.columns import model_for
 from fog_learning.data.scaling import AS_STORED
+from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.sections import JobFile
 from fog_learning.job.views import View
 from fog_learning.models import resolve_model
 from fog_learning.models.layers import Shape
 from fog_learning.models.sources import JointSpec, Outline, branch, check_ours
 from fog_learning.models.spec import ModelSpec
+
+
+def shared_layout(job: JobFile, tensors: Mapping[str, tuple[str, Iterable[int]]]) -> str:
+    """Layout of the blocks that the job's result has. tensors: name -> (type, shape) of the whole model."""
+    method, plan = plan_of(job)
+    shared = shared_blocks(method.shared(plan), tensors)
+    return layout((name, *form) for name, form in tensors.items() if name.split(".")[0] in shared)
+
 
 ON_NODES: Final = (
     "if the models stayed on the nodes, as they do with fedavg unless the job sets `own_models: {to: result}`, "

@@ -12,7 +12,7 @@ import numpy as np
 
 from fog_learning.core.arrays import Array
 from fog_learning.environments.base import Observed, Stepped
-from fog_learning.environments.blocks_settings import BlocksSettings
+from fog_learning.environments.settings import BlocksSettings
 
 
 class CompetingLinks:

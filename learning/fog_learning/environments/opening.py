@@ -11,10 +11,9 @@ from typing import Any, assert_never
 from fog_common.errors import ConfigError, Refused
 from fog_learning.environments.base import Environment
 from fog_learning.environments.blocks import CompetingLinks
-from fog_learning.environments.blocks_settings import BlocksSettings
 from fog_learning.environments.checked import CheckedEnvironment, raised
 from fog_learning.environments.joined import JointAgent
-from fog_learning.environments.settings import EnvironmentSettings, GymnasiumSettings, OwnEnvironmentSettings, PettingZooSettings
+from fog_learning.environments.settings import BlocksSettings, EnvironmentSettings, GymnasiumSettings, OwnEnvironmentSettings, PettingZooSettings
 from fog_learning.environments.spaces import Spaces
 from fog_learning.environments.uav import UavField
 from fog_learning.environments.uav_settings import UavSettings

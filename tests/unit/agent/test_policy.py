@@ -9,8 +9,7 @@ import pytest
 
 from fog_agent.effects import AssignWorker, Effect, StartWorker, StopWorker
 from fog_agent.policy import DayLimits, Policy
-from fog_agent.supervisor import AgentLimits, Supervisor
-from fog_agent.warden import DAY_S
+from fog_agent.supervisor import DAY_S, AgentLimits, Supervisor
 from fog_common.runtime.machine import Peer
 from fog_common.wire.consent import Circle, RowPolicy
 from fog_common.wire.messages import DesiredJob, Placement

@@ -22,8 +22,7 @@ from fog_common.wire.pieces import MOST_PIECE_BYTES, PieceQuery
 from fog_coordinator.api import verbs
 from fog_coordinator.core import Core
 from fog_coordinator.exchange import Exchange
-from fog_coordinator.files.grants import FileGrant
-from fog_coordinator.files.holdings import COPIES, COPY_EVERY_S, ORPHAN_S, UNCLAIMED_S, Holdings
+from fog_coordinator.files.holdings import COPIES, COPY_EVERY_S, ORPHAN_S, UNCLAIMED_S, FileGrant, Holdings
 from fog_coordinator.files.uploads import MOST_AT_ONCE, MOST_FILE_BYTES, SESSION_S, FilePeer
 from fog_coordinator.state.effects import Answer, EffectQueue, EraseFiles
 

@@ -20,8 +20,7 @@ from fog_common.identity.authority import Authority
 from fog_common.wire import pieces
 from fog_common.wire.pieces import PieceQuery
 from fog_common.wire.proofs import SealedParcel
-from fog_coordinator.files.grants import FileGrant
-from fog_coordinator.files.holdings import Holdings
+from fog_coordinator.files.holdings import FileGrant, Holdings
 from fog_coordinator.files.uploads import FilePeer
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import EffectQueue

@@ -18,7 +18,7 @@ from pyarrow import compute
 from pyarrow import csv as arrow_csv
 
 from fog_learning.data.errors import DataError
-from fog_learning.data.table_reader import limits
+from fog_learning.data.table_reader import source
 from fog_learning.data.table_reader.arrays import ARROW_MARKS, strings
 from fog_learning.data.table_reader.layout import Row, filled, find_layout, is_comment, usual_width
 from fog_learning.data.table_reader.source import Batch, Findings, Source
@@ -108,7 +108,7 @@ def find_separator(lines: list[str], expected: Collection[str]) -> str:
     return max(merits, key=merits.__getitem__, default=",")
 
 
-BLOCK: int = limits.MOST_LINE
+BLOCK: int = source.MOST_LINE
 """Characters that are parsed at once."""
 _HEAD: Final = 1 << 16
 _SEP_LINE: Final = re.compile(r'"?sep=(.)"?[,;\t]*', re.IGNORECASE)
@@ -175,7 +175,7 @@ class Delimited(Source):
             batch = self._regular(line, text, places, numbers)
             if batch is None:
                 batch, open_line, open_text = self._irregular(line, text, places, findings)
-            if len(open_text) > limits.MOST_LINE:
+            if len(open_text) > source.MOST_LINE:
                 break
             findings.open_end = not text.endswith(("\n", '"')) and len(batch.lines) > 0
             yield batch

@@ -9,7 +9,7 @@ from typing import Final
 
 from fog_common.wire.inputs import ColumnKind
 from fog_learning.data.errors import DataError
-from fog_learning.data.table_reader import limits
+from fog_learning.data.table_reader import source
 from fog_learning.data.table_reader.layout import Empty
 from fog_learning.data.table_reader.source import Source
 from fog_learning.data.table_reader.table import Table
@@ -61,7 +61,7 @@ def open_table(files: Sequence[Path], format: TableFormat = TableFormat(), expec
         size = sum(file.stat().st_size for file in files)
     except OSError as error:
         raise DataError(f"{error.filename} cannot be read: {error.strerror}") from None
-    limits.check_limit(files[0] if len(files) == 1 else f"the table in {files[0].parent}", size, limits.MOST_BYTES, "bytes")
+    source.check_limit(files[0] if len(files) == 1 else f"the table in {files[0].parent}", size, source.MOST_BYTES, "bytes")
     sources, notes = list[Source](), list[str]()
     for file in files:
         try:

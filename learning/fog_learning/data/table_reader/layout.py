@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from unicodedata import normalize
 
 from fog_learning.data.errors import DataError
-from fog_learning.data.table_reader import limits
+from fog_learning.data.table_reader import source
 from fog_learning.data.table_reader.spelling import is_missing, is_number, is_value, shown_decimals
 from fog_learning.job.table_format import TableFormat
 
@@ -108,7 +108,7 @@ def find_layout(where: str, first_rows: Sequence[Row], format: TableFormat, expe
     rows = [row for row in filled(first_rows) if not _ANNOTATION.match(row.fields[0])]
     if not rows:
         raise Empty(f"{where} is empty; its first line must be the names of the columns")
-    limits.check_limit(where, max(len(row.fields) for row in rows), limits.MOST_COLUMNS, "columns", "put the rows into an npz file")
+    source.check_limit(where, max(len(row.fields) for row in rows), source.MOST_COLUMNS, "columns", "put the rows into an npz file")
     width = usual_width(rows)
     names_known = {*expected, *_USUAL_NAMES}
     for place, (line, fields) in enumerate(rows):

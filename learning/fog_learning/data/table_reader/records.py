@@ -16,7 +16,7 @@ import pyarrow as pa
 from pyarrow import compute
 
 from fog_learning.data.errors import DataError, Unclear
-from fog_learning.data.table_reader import limits
+from fog_learning.data.table_reader import source
 from fog_learning.data.table_reader.arrays import strings
 from fog_learning.data.table_reader.layout import Empty, Row, find_layout
 from fog_learning.data.table_reader.source import Arrow, Batch, Findings, Source
@@ -37,8 +37,8 @@ class Parquet(Source):
         self.file, self.where = file, str(file)
         with self._opened() as parquet:
             schema, self._rows = parquet.schema_arrow, parquet.metadata.num_rows
-        limits.check_limit(file, len(schema), limits.MOST_COLUMNS, "columns", "put the rows into an npz file")
-        limits.check_limit(file, len(schema) * self._rows, limits.MOST_VALUES, "values")
+        source.check_limit(file, len(schema), source.MOST_COLUMNS, "columns", "put the rows into an npz file")
+        source.check_limit(file, len(schema) * self._rows, source.MOST_VALUES, "values")
         self._written = schema.names
         if len(set(self._written)) < len(schema):
             raise DataError(f"{file} has several columns of one name; give each a unique name")
@@ -98,7 +98,7 @@ class JsonLines(Source):
                     break
         if not names:
             raise Empty(f"{file} is empty; each of its lines must be a JSON object")
-        limits.check_limit(file, len(names), limits.MOST_COLUMNS, "columns", "put the rows into an npz file")
+        source.check_limit(file, len(names), source.MOST_COLUMNS, "columns", "put the rows into an npz file")
         self.names, self.numbers = tuple(names), range(len(names))
 
     def _records(self, first: int, text: str) -> Iterator[tuple[int, dict[str, str]]]:
@@ -201,7 +201,7 @@ def _check_size(file: Path) -> None:
     """DataError for a workbook that would fill the memory: a sheet is loaded as a rectangle, however few of its cells are used."""
     with zipfile.ZipFile(file) as archive:
         unpacked = sum(entry.file_size for entry in archive.infolist())
-        limits.check_limit(file, unpacked, limits.MOST_WORKBOOK_BYTES, "bytes when it is unpacked", "save the sheet as CSV")
+        source.check_limit(file, unpacked, source.MOST_WORKBOOK_BYTES, "bytes when it is unpacked", "save the sheet as CSV")
         for name in archive.namelist():
             if "worksheets/" in name and name.endswith(".xml"):
                 rows, letters = 0, set()
@@ -209,4 +209,4 @@ def _check_size(file: Path) -> None:
                     rows = max(rows, int(cell[2]))
                     letters.add(cell[1])
                 width = max((sum((letter - 64) * 26**power for power, letter in enumerate(each[::-1])) for each in letters), default=0)
-                limits.check_limit(file, rows * width, limits.MOST_CELLS, "cells in a sheet", "delete stray cells, or save the sheet as CSV")
+                source.check_limit(file, rows * width, source.MOST_CELLS, "cells in a sheet", "delete stray cells, or save the sheet as CSV")

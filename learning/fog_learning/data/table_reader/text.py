@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import IO, Final, cast
 
 from fog_learning.data.errors import DataError
-from fog_learning.data.table_reader import limits
+from fog_learning.data.table_reader import source
 
 _BOMS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
@@ -38,12 +38,12 @@ def blocks(file: Path, encoding: str | None, size: int, notes: list[str]) -> Gen
             lines = io.TextIOWrapper(stream, codec, "surrogateescape" if guessed else "strict")
             while more := lines.read(size):
                 total += len(more)
-                limits.check_limit(file, total, limits.MOST_BYTES, "bytes when it is unpacked")
+                source.check_limit(file, total, source.MOST_BYTES, "bytes when it is unpacked")
                 text = rest + (_mended(more, notes) if guessed and not more.isascii() else more)
                 if "\0" in text:
                     text = _NULS.sub("\0", text)
                 end = text.rfind("\n") + 1
-                limits.check_limit(f"{file}, line {line}", text.find("\n") if end else len(text), limits.MOST_LINE, "characters", "correct the line")
+                source.check_limit(f"{file}, line {line}", text.find("\n") if end else len(text), source.MOST_LINE, "characters", "correct the line")
                 text, rest = text[:end], text[end:]
                 if text:
                     yield line, text

@@ -26,7 +26,12 @@ from fog_common.runtime.machine import (
 )
 from fog_learning.methods.marl.messages import (
     BEGINNING,
+    LEARNED,
+    MIXER,
     NO_ATTEMPT,
+    PRACTICE,
+    REPLAY,
+    WORLD,
     Attempt,
     CannotGoOn,
     Draw,
@@ -35,6 +40,7 @@ from fog_learning.methods.marl.messages import (
     Muster,
     Mustered,
     Practised,
+    QLearning,
     QSlopes,
     QValues,
     ReplayCursor,
@@ -44,7 +50,6 @@ from fog_learning.methods.marl.messages import (
     Uncalled,
     outdoes,
 )
-from fog_learning.methods.marl.state import LEARNED, MIXER, PRACTICE, REPLAY, WORLD, QLearning
 
 LIVED: Final = Handle("~lived")
 _WAITS: Final = {"idle": "the mixer's call", "mustered": "the round to begin", "updating": "the mixer's gradients", "acting": "the world"}

@@ -12,9 +12,9 @@ from fog_common.runtime.machine import RoundRecord
 from fog_learning.core.costs.demands import STANDARD_BLOCKS, UPDATE_FLOPS, Demands, Phase, role_bytes, value_bytes
 from fog_learning.core.costs.traffic import Count
 from fog_learning.job.sections import JobFile
+from fog_learning.methods.marl.messages import AGENT, MIXER, WORLD
 from fog_learning.methods.marl.op_table import LEARN, STEP_FLOPS
 from fog_learning.methods.marl.plan import TeamPlan
-from fog_learning.methods.marl.state import AGENT, MIXER, WORLD
 from fog_learning.models import ModelSpec
 
 SEEN_BYTES: Final = 4

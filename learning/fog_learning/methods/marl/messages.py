@@ -9,8 +9,39 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from fog_common.runtime.machine import Carrying, Frequent, Ref
+from fog_common.runtime.machine import Carrying, Frequent, Handle, Peer, Ref
 from fog_common.wire.types import Finite, Ratio, Round, Text, Whole
+
+MIXER: Final = "mixer"
+WORLD: Final = "world"
+AGENT: Final = "agent"
+REPLAY: Final = Handle("~replay")
+PRACTICE: Final = Handle("~practice")
+LEARNED: Final = {"weights": Handle("weights"), "target": Handle("target"), "opt": Handle("opt"), "practice": PRACTICE}
+"""Outputs of the ops that update a network."""
+
+
+def slots_of(roster: tuple[Peer, ...]) -> dict[str, int]:
+    """Task -> slot, of the agents."""
+    return {peer.task: peer.slot for peer in roster if peer.role == AGENT}
+
+
+class QLearning(Struct):
+    """The values in the Save of a task that learns: its network, the target network and the optimiser's state."""
+
+    weights: Ref | None = None
+    target: Ref | None = None
+    opt: Ref | None = None
+
+    def inputs(self) -> dict[str, Ref]:
+        """Of the op that begins a round's updates."""
+        known = {"weights": self.weights, "target": self.target, "opt": self.opt}
+        return {name: ref for name, ref in known.items() if ref is not None} | {"replay": REPLAY}
+
+    def updated(self) -> None:
+        """An op has given the outputs LEARNED."""
+        self.weights, self.target, self.opt = LEARNED["weights"], LEARNED["target"], LEARNED["opt"]
+
 
 Attempt = tuple[Whole, Whole]
 """(a number for the instance of the mixer, its calls so far): one try to play a round."""

@@ -21,11 +21,10 @@ from fog_learning.job.idle import Idle
 from fog_learning.job.sections import Evaluation, JobFile
 from fog_learning.methods.marl.agent import AgentTask
 from fog_learning.methods.marl.costs import demands, mixer_flops, traffic
-from fog_learning.methods.marl.messages import MESSAGES, MOST_BYTES
+from fog_learning.methods.marl.messages import AGENT, MESSAGES, MIXER, MOST_BYTES, WORLD
 from fog_learning.methods.marl.mixer import MixerTask
 from fog_learning.methods.marl.op_table import OPS, SHARING_OPS, STEP_FLOPS
 from fog_learning.methods.marl.plan import TeamPlan
-from fog_learning.methods.marl.state import AGENT, MIXER, WORLD
 from fog_learning.methods.marl.world import WorldTask
 from fog_learning.models import Shape
 

@@ -54,8 +54,14 @@ from fog_common.runtime.machine import (
 from fog_common.wire.text import printable
 from fog_learning.core.ledger import Ledger
 from fog_learning.methods.marl.messages import (
+    AGENT,
     BEGINNING,
+    LEARNED,
+    MIXER,
     NO_ATTEMPT,
+    PRACTICE,
+    REPLAY,
+    WORLD,
     Attempt,
     CannotGoOn,
     Draw,
@@ -64,15 +70,16 @@ from fog_learning.methods.marl.messages import (
     Mustered,
     Play,
     Practised,
+    QLearning,
     QSlopes,
     QValues,
     ReplayCursor,
     RoundKept,
     SharedNetwork,
     Uncalled,
+    slots_of,
 )
 from fog_learning.methods.marl.plan import TeamPlan
-from fog_learning.methods.marl.state import AGENT, LEARNED, MIXER, PRACTICE, REPLAY, WORLD, QLearning, slots_of
 
 _Answer = Mustered | QValues | Practised | RoundKept
 

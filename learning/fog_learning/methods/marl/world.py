@@ -10,8 +10,7 @@ from typing import Final
 from msgspec import field
 
 from fog_common.runtime.machine import Command, Delivered, Event, Failed, Handle, Joined, Machine, Ran, RunOn, Send, Started, Waiting
-from fog_learning.methods.marl.messages import NO_ATTEMPT, Attempt, CannotGoOn, EpisodesOver, Moves, Play, Sight, outdoes
-from fog_learning.methods.marl.state import MIXER, slots_of
+from fog_learning.methods.marl.messages import MIXER, NO_ATTEMPT, Attempt, CannotGoOn, EpisodesOver, Moves, Play, Sight, outdoes, slots_of
 
 PLAYING: Final = Handle("~playing")
 

@@ -12,8 +12,7 @@ from fog_common.wire.serving import ServedColumn, Signature, TensorSpec
 from fog_common.wire.text import printable
 from fog_learning.data.served_columns import column_inputs
 from fog_learning.serving.inference.checks import DTYPES
-from fog_learning.serving.inference.messages import InferTensor
-from fog_learning.serving.inference.texts import packed_texts, unpacked_texts
+from fog_learning.serving.inference.messages import InferTensor, packed_texts, unpacked_texts
 
 LATEST_S: Final = 1e11
 """Times beyond it, the year 5138, are in a smaller unit than seconds."""

@@ -9,8 +9,7 @@ from typing import Final
 from fog_common.wire.serving import Datatype, Signature, TensorSpec
 from fog_common.wire.text import printable
 from fog_learning.data.served_columns import fits
-from fog_learning.serving.inference.messages import InferRequest, InferTensor
-from fog_learning.serving.inference.texts import LENGTH_BYTES, MOST_TEXTS, unpacked_texts
+from fog_learning.serving.inference.messages import LENGTH_BYTES, MOST_TEXTS, InferRequest, InferTensor, unpacked_texts
 
 DTYPES: Final[dict[Datatype, str]] = {
     "BOOL": "|b1",

@@ -19,9 +19,9 @@ from fog_learning.core.array_backend import run_plain
 from fog_learning.core.arrays import TYPE_NAMES, Arrays
 from fog_learning.core.backend import Backend, OpResult, open_backend
 from fog_learning.core.job_reader import shape_unsaid
+from fog_learning.core.model_card import shared_layout
 from fog_learning.core.op import Engine
 from fog_learning.core.registry import method_of
-from fog_learning.core.result_layout import shared_layout
 from fog_learning.data import NoData, load_dataset
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec, Shape, is_own, model_name

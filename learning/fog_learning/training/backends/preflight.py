@@ -21,9 +21,9 @@ from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import MOST_COUNTED, ExampleSet
 from fog_common.wire.tensors import layout
 from fog_learning.core.job_reader import shape_unsaid
+from fog_learning.core.model_card import shared_layout
 from fog_learning.core.op import function_of
 from fog_learning.core.registry import method_of, plan_of
-from fog_learning.core.result_layout import shared_layout
 from fog_learning.core.torch_weights import NAMES
 from fog_learning.data import DataError, Dataset, NoData
 from fog_learning.data.columns import UNSCALED, too_many_words

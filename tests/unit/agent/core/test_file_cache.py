@@ -10,8 +10,7 @@ from fog_agent.core import AgentCore
 from fog_agent.effects import AssignWorker, SendFileFrame, UnsealPieces
 from fog_agent.file_cache import GIVE_WAY_S, KEEP_UNUSED
 from fog_agent.policy import DayLimits, Policy
-from fog_agent.supervisor import AgentLimits
-from fog_agent.warden import DAY_S
+from fog_agent.supervisor import DAY_S, AgentLimits
 from fog_common.files.sealed import PieceOpener, PieceSeal, open_spool
 from fog_common.files.sending import PieceSender
 from fog_common.files.store import SPARE_BYTES, MemoryFiles

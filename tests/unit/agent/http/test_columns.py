@@ -11,8 +11,7 @@ from fog_agent.http.request import JSON_LENGTH, parse_request
 from fog_common.wire.serving import ServedColumn, Signature, TensorSpec
 from fog_learning.data.served_columns import column_order
 from fog_learning.serving.inference.checks import request_problem
-from fog_learning.serving.inference.messages import InferRequest, InferTensor
-from fog_learning.serving.inference.texts import MOST_TEXTS, packed_texts
+from fog_learning.serving.inference.messages import MOST_TEXTS, InferRequest, InferTensor, packed_texts
 from support.mirror import INFER, SIGNATURE, body, fetch, mirror
 
 NAMED = replace(SIGNATURE, features=("a", "b"))

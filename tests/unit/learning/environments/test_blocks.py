@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fog_learning.environments.blocks_settings import BlocksSettings
 from fog_learning.environments.episodes import play_episodes, steps_of
 from fog_learning.environments.opening import open_environment
+from fog_learning.environments.settings import BlocksSettings
 
 
 def own_block(observations: np.ndarray) -> np.ndarray:

@@ -18,7 +18,7 @@ import pytest
 from pyarrow import parquet
 
 from fog_learning.data.base import DataError, Unclear
-from fog_learning.data.table_reader import Column, Table, delimited, limits, open_table
+from fog_learning.data.table_reader import Column, Table, delimited, open_table, source
 from fog_learning.job.table_format import TableFormat
 
 HEADER = "heat,speed,label\n"
@@ -325,7 +325,7 @@ def test_dates_that_seem_to_begin_with_a_short_year_are_refused(read: Any):
 
 def test_what_is_past_a_limit_is_refused_before_it_is_read(tmp_path: Path, read: Any, monkeypatch: pytest.MonkeyPatch):
     with (sparse := tmp_path / "large.csv").open("wb") as stream:
-        stream.truncate(limits.MOST_BYTES + 1)
+        stream.truncate(source.MOST_BYTES + 1)
     with pytest.raises(DataError, match="more than 2,000,000,000 bytes"):
         open_table([sparse])
     with pytest.raises(DataError, match="more than 20,000,000 cells"):
@@ -336,7 +336,7 @@ def test_what_is_past_a_limit_is_refused_before_it_is_read(tmp_path: Path, read:
         ("BYTES", gzip.compress(b"1\n" * 501), "bytes"),
     ):
         with monkeypatch.context() as patch:
-            patch.setattr(limits, f"MOST_{limit}", 1000)
+            patch.setattr(source, f"MOST_{limit}", 1000)
             with pytest.raises(DataError, match=f"more than 1,000 {unit}"):
                 read(content)
 
