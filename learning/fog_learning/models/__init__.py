@@ -1,4 +1,4 @@
-"""The table of models, and the spec of a job file's `model:` section. Torch-free; models/build.py makes modules."""
+"""The table of models, and the spec of a job file's `model:` section. Torch-free. Read `spec.py` first; `build.py` makes torch modules."""
 
 from __future__ import annotations
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import importlib
 from collections import OrderedDict
-from types import FunctionType
-from typing import Any, assert_never
+from typing import assert_never
 
 import torch
 from torch import nn
@@ -16,7 +14,7 @@ from fog_learning.models.custom_checks import complete
 from fog_learning.models.drawn import first_weights
 from fog_learning.models.layers import Conv, Flatten, GroupNorm, Layer, Linear, MaxPool, Relu, Shape
 from fog_learning.models.spec import ModelSpec
-from fog_learning.models.user_code import NOT_SUBMITTED, run_module
+from fog_learning.models.user_code import import_factory
 
 
 def build(
@@ -72,37 +70,9 @@ def _module(layer: Layer, shape: Shape, dtype: torch.dtype) -> nn.Module:
             assert_never(layer)
 
 
-def _makes_models(factory: Any, module_name: str) -> bool:
-    """An allowed module admits the models in it, not what it imports from elsewhere: with `import os` in it, `our_models:system` would run commands."""
-    if isinstance(factory, type):
-        return issubclass(factory, nn.Module)
-    return isinstance(factory, FunctionType) and factory.__module__.partition(".")[0] == module_name.partition(".")[0]
-
-
-def _factory(spec: ModelSpec) -> Any:
-    """The class or function that makes a user's own module. For an installed one the caller has checked the node's allow-list."""
-    module_name, _, factory_name = spec.factory.partition(":")
-    if isinstance(spec.shipped, str):
-        raise ConfigError(NOT_SUBMITTED)
-    if spec.shipped is not None:
-        code = run_module(spec.shipped)
-        module_name, factory_name = code.__name__, spec.shipped.factory
-        if factory_name not in vars(code):
-            raise ConfigError(f"module {spec.shipped.title} has no {factory_name}; push it with another --factory")
-    try:
-        factory = getattr(importlib.import_module(module_name), factory_name)
-    except (ImportError, AttributeError) as error:
-        raise ConfigError(f"model {spec.factory} cannot be imported here: {error}") from None
-    if not _makes_models(factory, module_name):
-        raise ConfigError(
-            f"model {spec.factory} is neither a torch.nn.Module nor a function of that module's own package; write one that returns the model"
-        )
-    return factory
-
-
 def _imported(spec: ModelSpec, seed: int) -> nn.Module:
     """A user's own module: Factory(input_shape=…, classes=…, **arguments)."""
-    factory = _factory(spec)
+    factory = import_factory(spec)
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         try:

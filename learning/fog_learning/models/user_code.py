@@ -1,21 +1,24 @@
-"""The code of shipped modules that this process may run. No torch.
+"""Loading a user's model code: an installed module, or a shipped one that this process may run. Importing this file imports no torch.
 
-A file is read once: the bytes whose digest was checked stay in memory, and are the ones that are compiled.
+A Learner or a Strategy is loaded in a process of its own instead (fog_learning.training.child).
+A shipped file is read once: the bytes whose digest was checked stay in memory, and are the ones that are compiled.
 """
 
 from __future__ import annotations
 
+import importlib
 import linecache
 import sys
 from importlib.util import decode_source
 from pathlib import Path
-from types import ModuleType
-from typing import Final
+from types import FunctionType, ModuleType
+from typing import Any, Final
 
 from blake3 import blake3
 
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.modules import MAX_MODULE_BYTES, ShippedModule
+from fog_learning.models.spec import ModelSpec
 
 NOT_SUBMITTED: Final = 'model.module: only a job that is submitted gets a module of the registry; here, use `import: "FILE:Factory"` instead'
 
@@ -58,3 +61,33 @@ def run_module(module: ShippedModule) -> ModuleType:
             del sys.modules[name]
             raise ConfigError(f"module {module.title} cannot be imported here: {type(error).__name__}: {error}") from None
     return sys.modules[name]
+
+
+def _makes_models(factory: Any, module_name: str) -> bool:
+    """An allowed module admits the models in it, not what it imports from elsewhere: with `import os` in it, `our_models:system` would run commands."""
+    from torch import nn
+
+    if isinstance(factory, type):
+        return issubclass(factory, nn.Module)
+    return isinstance(factory, FunctionType) and factory.__module__.partition(".")[0] == module_name.partition(".")[0]
+
+
+def import_factory(spec: ModelSpec) -> Any:
+    """The class or function that makes a user's own module. For an installed one the caller has checked the node's allow-list."""
+    module_name, _, factory_name = spec.factory.partition(":")
+    if isinstance(spec.shipped, str):
+        raise ConfigError(NOT_SUBMITTED)
+    if spec.shipped is not None:
+        code = run_module(spec.shipped)
+        module_name, factory_name = code.__name__, spec.shipped.factory
+        if factory_name not in vars(code):
+            raise ConfigError(f"module {spec.shipped.title} has no {factory_name}; push it with another --factory")
+    try:
+        factory = getattr(importlib.import_module(module_name), factory_name)
+    except (ImportError, AttributeError) as error:
+        raise ConfigError(f"model {spec.factory} cannot be imported here: {error}") from None
+    if not _makes_models(factory, module_name):
+        raise ConfigError(
+            f"model {spec.factory} is neither a torch.nn.Module nor a function of that module's own package; write one that returns the model"
+        )
+    return factory
