@@ -60,6 +60,37 @@ def test_from_a_file_to_an_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.slow
+def test_a_module_is_cut_over_two_sources_and_evaluated_on_two_fronts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
+    def fogctl(command: str) -> dict[str, Any]:
+        code, out, _ = run(capsys, *command.split(), "--json")
+        assert code == 0, out
+        return data_of(out)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    module_file(tmp_path)
+    Path("rows.json").write_text(json.dumps(np.random.default_rng(1).integers(0, 17, (5, 1, 8, 8)).tolist()))
+    policy = {"modules": {"keys": [fogctl("model key --new")["key"]]}}
+    jobs: dict[str, dict[str, Any]] = {
+        "joined": {"method": {"name": "fpl"}, "data": {"name": "digits", "views": {"a": "none", "b": "horizontal_flip"}}},
+        "cut": {"method": {"name": "fcddt"}, "evaluation": {"where": "federated"}},
+    }
+    with Fleet(tmp_path, 2, agent_options={"policy": policy}) as fleet, fleet.client(60.0) as client:
+        monkeypatch.setenv("FOGLEARN_BROKER", f"127.0.0.1:{fleet.broker_config.port}")
+        fleet.wait_for_nodes(client, 3, 300.0)
+        fogctl("model push --module gait.py --factory Net")
+        for name, sections in jobs.items():
+            job = fleet.submit(client, name=name, model={"module": "gait", "arguments": {"hidden": 32}}, train={"rounds": 3}, **sections)
+            assert fleet.finished(client, job, 300.0)["metrics"]["accuracy"] > 0.3
+        fogctl("model export joined:1")
+        fogctl("model pull joined:1")
+        fogctl("model pull gait:1")
+    assert len(fogctl("predict joined.v1.safetensors rows.json --allow-model gait.v1.py")["answers"]) == 5
+
+
+@pytest.mark.slow
 def test_the_module_of_a_group_runs_only_on_its_nodes_and_only_if_they_trust_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
