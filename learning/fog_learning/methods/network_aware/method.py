@@ -13,7 +13,7 @@ from msgspec.structs import asdict, replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
-from fog_learning.compression.auto.checks import checked_auto
+from fog_learning.compression.descriptor import checked_auto
 from fog_learning.core.method import LOSS, RATING, Method, Role
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.checks import refuse_idle
