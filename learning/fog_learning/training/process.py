@@ -36,10 +36,10 @@ FLOOD_BYTES: Final = 1_000_000
 
 
 class Output:
-    """Reads a pipe to its end, on a thread of its own."""
+    """Reads a pipe to its end, on a thread of its own, and logs each line after `label`."""
 
-    def __init__(self, fd: int) -> None:
-        self._fd = fd
+    def __init__(self, fd: int, label: str) -> None:
+        self._fd, self._label = fd, label
         self._lines = self._bytes = 0
         self.last = ""
         """The newest line."""
@@ -72,9 +72,9 @@ class Output:
             return
         self.last, self._lines = text, self._lines + 1
         if self._lines <= MOST_LINES:
-            sys.stderr.write(f"learner: {text}\n")
+            sys.stderr.write(f"{self._label}: {text}\n")
         elif self._lines == MOST_LINES + 1:
-            sys.stderr.write(f"learner: more than {MOST_LINES} lines in one call; the rest is left out\n")
+            sys.stderr.write(f"{self._label}: more than {MOST_LINES} lines in one call; the rest is left out\n")
 
 
 BUILT_IN: Final = "foglearn:SupervisedLearner"
@@ -146,7 +146,7 @@ class CodeProcess:
         if self._child is None or self._child.process.poll() is not None:
             self.close()
             try:
-                self._child = _Child(self._python, self._threads, self._timeout_s)
+                self._child = _Child(self._python, self._threads, self._timeout_s, self._section)
             except OSError as error:
                 raise OpError(f"{self._title}'s interpreter {self._python} cannot be started: {error.strerror}; check ${PYTHON}") from None
             with contextlib.suppress(OSError):  # the call finds out why the process has ended
@@ -222,14 +222,14 @@ class LearnerProcess(CodeProcess):
 class _Child:
     """One run of the process."""
 
-    def __init__(self, python: str, threads: int, timeout_s: float) -> None:
+    def __init__(self, python: str, threads: int, timeout_s: float, label: str) -> None:
         found = (find_spec(name) for name in ("fog_common", "fog_learning", "foglearn"))
         packages = {spec.name: str(Path(spec.origin).parents[1]) for spec in found if spec is not None and spec.origin}
         env = {**_QUIET, **children.environment(PYTHONHASHSEED="0", PYTHONUNBUFFERED="1", **dict.fromkeys(_THREADS, str(threads)))}
         self.socket, theirs = socket.socketpair()
         self.socket.settimeout(timeout_s)
         (printed, prints), (self._stack, stack) = os.pipe(), os.pipe()
-        self.output, self.cpu_s = Output(printed), 0.0
+        self.output, self.cpu_s = Output(printed, label), 0.0
         fds = (theirs.fileno(), stack)
         command = [python, str(Path(__file__).with_name("launch.py")), json.dumps(packages), *map(str, (os.getpid(), *fds))]
         try:

@@ -102,9 +102,10 @@ def test_the_preflight_names_what_is_wrong(tmp_path: Path, monkeypatch: pytest.M
         pytest.param("hang", r"aggregate did not return within 10 s \(faulty_strategy.py:\d+\); raise strategy.timeout_s", marks=pytest.mark.slow),
     ],
 )
-def test_a_strategy_that_goes_wrong_later_ends_the_job(tmp_path: Path, how: str, why: str):
+def test_a_strategy_that_goes_wrong_later_ends_the_job(tmp_path: Path, capsys: pytest.CaptureFixture[str], how: str, why: str):
     with pytest.raises(JobFailed, match=why):
         foglearn.simulate(SCAFFOLD, 2, changes={**faulty(how, since=2, timeout_s=10 if how == "hang" else 600), "learner": derived(tmp_path, "Sgd")})
+    assert ("strategy: Traceback" in capsys.readouterr().err) == (how == "raise")
 
 
 def test_the_package_imports_only_foglearn_numpy_and_torch():
