@@ -119,6 +119,9 @@ class CodedRowBook(RowBook):
     def first_arrays(self) -> Arrays:
         return Arrays({COUNTS: np.zeros(len(self.rows), np.float32)}, frozen=True)
 
+    def count_rows(self, slot: int) -> int:
+        return len(self.rows) // len(self.ways)
+
     def dtype_of(self, name: str) -> np.dtype[Any]:
         return np.dtype(np.float32)
 
