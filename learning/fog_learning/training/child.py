@@ -1,4 +1,4 @@
-"""Inside a Learner's process: builds the user's Learners, calls them, checks what they return, and words their errors.
+"""Inside the process of a user's code: answers the worker, builds the user's Learners, calls them, checks what they return, and words their errors.
 
 Imports only numpy and the standard library beside the user's code. The other end is process.py.
 """
@@ -277,15 +277,7 @@ def _usage() -> dict[str, float]:
     return {"cpu_s": own.ru_utime + own.ru_stime + children.ru_utime + children.ru_stime, "peak_bytes": peak}
 
 
-def _code(setup: Mapping[str, Any]) -> Code:
-    if setup["section"] == "learner":
-        return Learners(setup)
-    from fog_learning.training.strategy_child import StrategyCode
-
-    return StrategyCode(setup)
-
-
-def main(parent: int, socket_fd: int, stack_fd: int) -> None:
+def main(open_code: Callable[[Mapping[str, Any]], Code], parent: int, socket_fd: int, stack_fd: int) -> None:
     """Answer requests until the worker closes the socket. stack_fd gets the stack on a crash, and on SIGUSR1."""
     die_with_parent(parent)
     go_first()
@@ -294,7 +286,7 @@ def main(parent: int, socket_fd: int, stack_fd: int) -> None:
     sock, me = socket.socket(fileno=socket_fd), os.getpid()
     sock.set_inheritable(False)
     with contextlib.suppress(EOFError, ConnectionError):
-        code = _code(pipe.receive(sock)[0])
+        code = open_code(pipe.receive(sock)[0])
         while True:
             request, groups = pipe.receive(sock)
             try:

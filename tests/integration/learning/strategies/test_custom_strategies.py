@@ -36,6 +36,7 @@ def test_scaffold_with_sampling_equals_plain_numpy(tmp_path: Path):
     np.testing.assert_allclose(as_matrix(weights_of(run.result(), tmp_path)), plain_scaffold(4, chosen), atol=1e-5)
 
 
+@pytest.mark.slow
 def test_the_installed_fedadagrad_equals_plain_numpy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     install(tmp_path / "site", monkeypatch)
     arguments = {"lr": 0.2, "beta1": 0.5, "tau": 0.01}
