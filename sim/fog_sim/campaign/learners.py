@@ -8,6 +8,7 @@ from itertools import pairwise
 from typing import Any
 
 import numpy as np
+from msgspec import UNSET
 
 from fog_common.errors import Refused
 from fog_common.wire.inputs import Inputs
@@ -44,6 +45,8 @@ class LearnerBook(LearnerBackend):
         self._without_code.assign({}, roster_size, inputs)
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+        if self.job.strategy is not UNSET and self._method.op(op).strategy and task == self._method.root:
+            inputs = {**inputs, "strategy": traced.TracedStrategy()}
         if task and task.partition("-")[0] not in self._roles:
             try:
                 return self._without_code.run(op, task, inputs, numbers)

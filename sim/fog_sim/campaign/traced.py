@@ -6,6 +6,7 @@ import zlib
 
 import numpy as np
 
+from fog_learning.strategies.base import Strategy, Updates
 from fog_learning.training.learner import Arrays, Learner, Round
 
 
@@ -25,6 +26,8 @@ class TracedLearner(Learner):
     def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
         slot, state = self.context.slot, round.state
         gradient = weights["w"] - slot - np.random.normal(size=128).astype(np.float32)
+        if "drift" in round.extras:
+            gradient, round.extras["drift"] = gradient + round.config["pull"] * round.extras["drift"], gradient
         state["momentum"] = 0.5 * state.get("momentum", np.zeros_like(gradient)) + gradient
         before = state.get("trainings", np.zeros((0, 2), np.uint32))
         name = zlib.crc32(f"{slot}/{round.number}".encode() + weights["w"].tobytes() + before.tobytes())
@@ -33,3 +36,20 @@ class TracedLearner(Learner):
 
     def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
         return 5, {"size": float(np.abs(weights["w"]).mean())}
+
+
+class TracedStrategy(Strategy):
+    """Server momentum, with a config and extras that the Learner uses. It fails if its state has missed a round, or has one twice."""
+
+    def configure(self, round: int, state: Arrays) -> dict[str, float]:
+        return {"pull": 1 / (1 + round)}
+
+    def extras(self, weights: Arrays, state: Arrays) -> Arrays:
+        return {"drift": state.get("drift", np.zeros_like(weights["w"]))}
+
+    def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
+        if (steps := int(state.get("steps", 0))) != updates.round - 1:
+            raise ValueError(f"round {updates.round} begins with the state of round {steps}")
+        state["steps"], state["drift"] = np.array(updates.round), updates.mean_extras()["drift"]
+        state["momentum"] = 0.5 * state.get("momentum", 0) + updates.mean()["w"] - weights["w"]
+        return {"w": weights["w"] + state["momentum"]}
