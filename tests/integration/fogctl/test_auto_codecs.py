@@ -11,6 +11,7 @@ import yaml
 from msgspec.structs import replace
 
 from fog_coordinator.api.exporter import Exporter
+from fog_sim.campaign import chaos
 from fog_sim.costs import torch_backend
 from fog_sim.links import LAN, Fleet, NodeModel, Station
 from fog_sim.shape import NodePlace, uniform
@@ -38,3 +39,13 @@ def test_plan_status_and_metrics_name_the_slow_node_and_its_codec(
     assert world.coordinator.core is not None
     samples = Exporter(world.coordinator.core).collect(world.kernel.now, connected=True, rejected={})
     assert dict(samples["fog_job_codec_nodes"]) == {("a", "none", "free"): 2.0, ("a", "ternary 0.05", "time"): 1.0}
+
+
+@pytest.mark.slow
+def test_in_a_tree_the_status_names_the_roots_members(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch):
+    job = {**JOB, "method": {"name": "fog"}, "nodes": {"select": {"tier": ["thing"]}}}
+    world = Simulation(chaos.CAMPUS, chaos.SITES, torch_backend)
+    monkeypatch.setattr(Session, "client", lambda self, watching=False: nullcontext(world.coordinator))
+    world.run(world.submit(job), 15.0)
+    text = run(capsys, "job", "status", "a")[1]
+    assert re.search(r"for\s+edge-\d", text) and not re.search(r"for\s+thing-\d", text)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from fog_common.errors import ConfigError, JobFailed
 from fog_learning.core.job_reader import job_from
 from fog_sim.campaign import chaos
 from fog_sim.costs import torch_backend
@@ -38,6 +39,18 @@ def test_the_result_is_the_model_alone(keys):
     weights = run_local(job_from(spec_of(**keys)), 3).weights
     assert set(weights) == {"w", "tally"}
     assert weights["tally"].tolist() == [21, 6, 3]
+
+
+@slow
+def test_extras_do_not_survive_rounds_within_a_cluster_and_the_job_says_so():
+    with pytest.raises(JobFailed, match=r"method\.period: a strategy's extras"):
+        run_local(job_from(spec_of(method={"name": "fog", "period": 2}, **TREE)), 3)
+
+
+def test_a_strategy_needs_all_blocks_in_every_round():
+    method = {"name": "fog", "deep": ["fc1"], "deep_every": 2}
+    with pytest.raises(ConfigError, match=r"method\.deep: a strategy"):
+        job_from({"name": "j", "method": method, "model": {"name": "mlp"}, "data": {"name": "digits"}, "strategy": {"import": "mine:Mine"}})
 
 
 @slow
