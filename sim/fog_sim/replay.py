@@ -20,12 +20,13 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
     """The weights after these rounds. orders: RoundRecord.order of round 1, 2 …; backend: one that has the rows of all slots.
 
     The bits are the job's if each training gives the same bits here as on its node: the same torch, kind of processor and number of threads.
-    ConfigError for a job that compresses, and for a Learner whose state holds a training that no round has counted.
+    ConfigError for a tree, for a job that compresses, and for a Learner whose state holds a training that no round has counted.
     """
     if job.compression is not None:
         raise ConfigError("compression: the model of this job also follows from the nodes' residuals, which the history does not keep")
     plan = plan_of(job)[1]
-    assert isinstance(plan, StarSettings)
+    if not isinstance(plan, StarSettings):
+        raise ConfigError("method: the history of a tree does not record what happened inside its clusters, so only a star can be replayed")
     assert job.rounds is not None
     needed_until = {base: version for version, order in enumerate(orders) for _, _, base in order}
     models = {0: backend.run("init", "", {}, {})[0]["weights"]}

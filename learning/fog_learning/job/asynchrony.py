@@ -13,8 +13,8 @@ class Asynchrony(Struct, frozen=True, forbid_unknown_fields=True):
     mode: Literal["async"]
     """Set this to `async`, which is the only mode."""
     buffer: Annotated[int, Meta(ge=1, le=FEW)]
-    """The number of updates, each from a different node, that closes a round. About a fifth of the nodes is a good start. A buffer of 1 needs
-    a `server_lr` below 1, here or in the server optimiser."""
+    """The number of updates, each from a different node, that closes a round. About a fifth of the nodes is a good start. In `fog`, each update is
+    that of a cluster directly below the root. A buffer of 1 needs a `server_lr` below 1, here or in the server optimiser."""
     max_staleness: Annotated[int, Meta(ge=0)] | None = None
     """Rejects an update if more than this many rounds have closed since the model that it was trained from. If it is left out, there is no limit."""
     server_lr: Annotated[float, Meta(gt=0, le=100)] = 1.0

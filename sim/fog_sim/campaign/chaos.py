@@ -71,6 +71,7 @@ from fog_sim.campaign.paused import LostPause
 from fog_sim.campaign.personal import PersonalBook
 from fog_sim.campaign.sampled import unlike_the_draw
 from fog_sim.campaign.shared import SharedBook
+from fog_sim.campaign.sites import SiteBook
 from fog_sim.campaign.superposed import AirBook
 from fog_sim.campaign.teams import TeamBook
 from fog_sim.costs import Costs, nominal_costs
@@ -263,9 +264,30 @@ LEARNERS: Final = (
     replace(LEARNER, name="learner-ring-coded", job={**ON_A_RING, "compression": {"up": {"ternary": 0.1}}}),
     replace(LEARNER, name="learner-ring-federated", job={**ON_A_RING, "train": {"rounds": 3}, "evaluation": {"where": "federated"}}),
 )
+ANY_TWO_SITES: Final = {**UPWARDS.job, "train": {"rounds": 24}, "rounds": {"mode": "async", "buffer": 2, "server_lr": 0.8}}
+ROOT_CODED: Final = {**IN_A_TREE["method"], "compressed": "root"}
+LEARNING_SITES: Final = {**IN_A_TREE, "train": {"rounds": 16}, "rounds": ANY_TWO["rounds"]}
+THREE_SITES = tuple(places([Group("thing", 3, 2), Group("edge", 3, 1)]))
+ASYNC_SITES = replace(UPWARDS, name="sites", job=ANY_TWO_SITES, nodes=(*THREE_SITES, CLOUD_2), fleet=replace(SITES, spread=0.5), book=SiteBook)
+SITES_FAMILY: Final = (
+    ASYNC_SITES,
+    replace(
+        ASYNC_SITES,
+        name="sites-blocks",
+        job={**ANY_TWO_SITES, "method": IN_BLOCKS["method"], "train": {"rounds": 12}, "evaluation": {"where": "federated", "every": 4}},
+        kinds=(*UPWARDS.kinds, "lose_disk"),
+    ),
+    replace(
+        ASYNC_SITES,
+        name="sites-coded",
+        job={**ANY_TWO_SITES, "method": ROOT_CODED, "compression": {"up": {"topk": 0.1}}},
+    ),
+    replace(ASYNC_SITES, name="sites-learner", job=LEARNING_SITES, book=LearnerBook),
+    replace(ASYNC_SITES, name="sites-learner-coded", job={**LEARNING_SITES, **SPARSE, "method": ROOT_CODED}, book=LearnerBook),
+)
 UNPAUSED: Final[tuple[Kind, ...]] = (*ON_NODES, "kill_coordinator", "restart_broker")
 LOST_PAUSES: Final = tuple(
-    replace(scenario, name=f"paused-{scenario.name}", kinds=UNPAUSED, loses_pause=True) for scenario in (STAR, UPWARDS, AROUND, JOINED)
+    replace(scenario, name=f"paused-{scenario.name}", kinds=UNPAUSED, loses_pause=True) for scenario in (STAR, UPWARDS, AROUND, JOINED, ASYNC_SITES)
 )
 SCENARIOS: Final = (
     *(STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE),
@@ -279,6 +301,7 @@ SCENARIOS: Final = (
     RELATED,
     *TEAMS,
     *LEARNERS,
+    *SITES_FAMILY,
     *LOST_PAUSES,
 )
 SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[..., serving.ServingRun]]]] = {
@@ -286,7 +309,7 @@ SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[..., serving
     split.NAME: (split.split_schedule, split.SplitRun),
 }
 """Name -> (the schedule of a seed, its run), of the jobs that serve."""
-FAMILIES: Final = {"learners": LEARNERS, "paused": LOST_PAUSES}
+FAMILIES: Final = {"learners": LEARNERS, "paused": LOST_PAUSES, "sites": SITES_FAMILY}
 REPEATABLE: Final = (STAR.name, SAMPLED.name, LEARNER.name, "learner-sampled", "learner-tree", "learner-tree-adam", "paused-star")
 """Scenarios in which a run that counted every update ends with the weights of the undisturbed run."""
 BATCH: Final = 16

@@ -83,7 +83,7 @@ class LearnerBook(LearnerBackend):
                     violations.append(f"slot {slot} counts in round {later} with a state that lacks its training of round {earlier}")
         if self._last is not None:
             violations += self._last.violations(status, self.decode(weights), lambda model: {"size": float(np.abs(model["w"]).mean())})
-        if self.job.rounds is not None and self.job.compression is None:
+        if self.job.rounds is not None and self.job.compression is None and self.job.method["name"] != "fog":
             again = replay(self.job, self, [record["order"] for record in history])
             if self.decode(weights)["w"].tobytes() != again["w"].tobytes():
                 violations.append("the order in the history gives other weights")

@@ -91,6 +91,9 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
         Experiment("marl-starts", "served fraction on unseen layouts: meta-learned, trained and random starts", "Hu et al. 2021", "marl_starts"),
         Experiment("fedbuff", "time to an accuracy on unequal nodes: asynchronous and synchronous", "Nguyen et al. 2022", "fedbuff", (("mnist",),)),
         Experiment(
+            "fog-async", "time to an accuracy with one slow site: asynchronous and synchronous", "Nguyen et al. 2022", "fog_async", (("mnist",),)
+        ),
+        Experiment(
             "early-exit",
             "accuracy and bytes with early exit",
             "BranchyNet",

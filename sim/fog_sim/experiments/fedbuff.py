@@ -36,7 +36,8 @@ def run(settings: ExperimentSettings, fleet: RaceFleet | None = None, targets: M
     steady = {name: partial(fleet.race, keys, "iid", math.inf, lasting) for name, keys in ((BUFFERED, JOBS[BUFFERED]), (SINGLE, FULL_STEPS))}
     ends = settings.by_seed(steady, seeds, "without a target")
     return Outcome(
-        rows=[_row(f"{part} to {targets[part]:g}", name, each) for (part, name), each in races.items()] + [_lowest(*each) for each in ends.items()],
+        rows=[time_row(f"{part} to {targets[part]:g}", name, each) for (part, name), each in races.items()]
+        + [_lowest(*each) for each in ends.items()],
         tables=[_table(races, seeds)],
         plots=[_plot(part, {name: each[0] for (own, name), each in races.items() if own == part}) for part in targets],
         setting={name: getattr(fleet, name) for name in fleet.__struct_fields__} | {"seeds": list(seeds)},
@@ -54,7 +55,7 @@ def run(settings: ExperimentSettings, fleet: RaceFleet | None = None, targets: M
     )
 
 
-def _row(row: str, column: str, races: Sequence[Race]) -> TableRow:
+def time_row(row: str, column: str, races: Sequence[Race]) -> TableRow:
     times = [race.seconds for race in races if race.seconds is not None]
     mean, std = mean_std(times) if len(times) == len(races) else (None, None)
     note = f"{fmean(race.updates for race in races):.0f} updates, staleness {fmean(race.staleness for race in races):.1f}"

@@ -27,6 +27,23 @@ class Race(Struct, frozen=True):
     """Mean of the rounds."""
     curve: list[tuple[float, float]]
 
+    @classmethod
+    def to(cls, target: float, stage: Stage) -> Race:
+        """Run a job until its accuracy reaches the target."""
+
+        def until(history: Sequence[RoundRecord]) -> RoundRecord | None:
+            return next((record for record in history if record.numbers.get("accuracy", 0.0) >= target), None)
+
+        history = stage.run(done=lambda history: until(history) is not None).history
+        reached = until(history)
+        counted = history[: (reached or history[-1]).round]
+        return cls(
+            None if reached is None else reached.closed_at,
+            sum(record.updates for record in counted),
+            fmean(record.numbers.get("mean_staleness", 0.0) for record in counted),
+            [(record.closed_at, record.numbers["accuracy"]) for record in counted if "accuracy" in record.numbers],
+        )
+
 
 class RaceFleet(Struct, frozen=True, kw_only=True):
     data: str = "mnist"
@@ -72,16 +89,4 @@ class RaceFleet(Struct, frozen=True, kw_only=True):
             model=lambda task: CLOUD if task.slot < 0 else NodeModel(flops=self.flops / slowness[task.slot]),
             seed=seed,
         )
-
-        def until(history: Sequence[RoundRecord]) -> RoundRecord | None:
-            return next((record for record in history if record.numbers.get("accuracy", 0.0) >= target), None)
-
-        history = stage.run(done=lambda history: until(history) is not None).history
-        reached = until(history)
-        counted = history[: (reached or history[-1]).round]
-        return Race(
-            None if reached is None else reached.closed_at,
-            sum(record.updates for record in counted),
-            fmean(record.numbers.get("mean_staleness", 0.0) for record in counted),
-            [(record.closed_at, record.numbers["accuracy"]) for record in counted if "accuracy" in record.numbers],
-        )
+        return Race.to(target, stage)

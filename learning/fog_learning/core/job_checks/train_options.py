@@ -86,8 +86,6 @@ def _check_schedule(job: JobFile) -> None:
     schedule, train = job.train.lr_schedule, job.train
     if schedule is None:
         return
-    if job.rounds is not None:
-        raise ConfigError("train.schedule: in asynchronous rounds a node counts how often it has trained, not the rounds of the job; remove the key")
     if schedule.kind != "cosine":
         refuse_idle(schedule, "train.schedule", ("min_lr",), f"only kind: cosine reads it, this is {schedule.kind}")
     if schedule.kind != "step":

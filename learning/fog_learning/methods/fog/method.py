@@ -47,6 +47,7 @@ from fog_learning.job.checks import refuse_idle, refuse_rule
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fog.aggregator import Aggregator, HeadResidual
+from fog_learning.methods.fog.asynchronous.descriptor import asynchronous
 from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.methods.fog.root import Root, Senders
 from fog_learning.methods.fog.trainer import Leaf
@@ -288,6 +289,8 @@ def preflight(model: ModelFacts, plan: Struct) -> list[str]:
 
 
 def variant(job: JobFile) -> Method | None:
+    if job.rounds is not None:
+        return ASYNCHRONOUS if job.compression is None else ASYNCHRONOUS_COMPRESSED
     return None if job.compression is None else COMPRESSED
 
 
@@ -327,7 +330,7 @@ METHOD = Method(
     ),
     root="server",
     build=build,
-    sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation", "topology", "compression"),
+    sections=("data", "train", "participation", "rounds", "stragglers", "aggregation", "evaluation", "topology", "compression"),
     rows=("arrive", "shared"),
     headline=(RATING, LOSS),
     check=check,
@@ -340,3 +343,5 @@ METHOD = Method(
     variant=variant,
 )
 COMPRESSED = METHOD.holding(compression.CODING_COPIES, "server", "aggregator", "trainer")
+ASYNCHRONOUS = asynchronous(METHOD)
+ASYNCHRONOUS_COMPRESSED = asynchronous(COMPRESSED)

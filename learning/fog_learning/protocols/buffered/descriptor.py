@@ -153,6 +153,8 @@ def _refuse_synchronous(job: JobFile, plan: Struct) -> None:
     refuse_idle(plan, "method", ("layers",), f"{mode} blocks that stay on a node are not implemented")
     refuse_idle(job.stragglers, "stragglers", ("late", "mad_factor", "grace_s"), f"{mode} rounds.buffer and rounds.max_staleness decide this")
     refuse_idle(job.data, "data", ("shared",), f"{mode} sharing rows is not implemented")
+    if job.train.lr_schedule is not None:
+        raise ConfigError("train.schedule: in asynchronous rounds a node counts how often it has trained, not the rounds of the job; remove the key")
     if job.adaptation is not None:
         raise ConfigError(f"adaptation: {mode} adapting the final model is not implemented; remove one of the two sections")
     if job.participation is not None and job.participation.rule.weighs:

@@ -1,0 +1,89 @@
+"""Asynchronous fog: the root is the server of buffered rounds (FedBuff), and each member of its cluster is one of that server's trainers.
+
+A turn of a member that heads a cluster is one round of synchronous fog below it, with `period`, quorum and d2d. The turn from version v of the model
+is round v + 1 there. The head answers with the change of the model and the slots in it. So the root adds server_lr · Σ n (1 + s)^-½ change / Σ n
+over clusters, where n counts the examples of a cluster's slots. Rules, strategies and compression at the root are those of protocols/buffered.
+
+A training is named by (slot, version). The root refuses an update that may repeat one, which happens only when a trainer has changed its cluster.
+The model of a federated evaluation goes down the tree beside the rounds, and the trainers answer the root directly.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import asdict, replace
+
+from fog_common.errors import ConfigError
+from fog_common.runtime.machine import Machine, Peer
+from fog_learning.core.method import Method
+from fog_learning.job.checks import refuse_idle
+from fog_learning.job.sections import JobFile
+from fog_learning.methods.fog.aggregator import Aggregator
+from fog_learning.methods.fog.asynchronous.members import AsyncAggregator, AsyncHead, AsyncLeaf, Uplink
+from fog_learning.methods.fog.asynchronous.messages import ClusterEmpty, ClusterUpdate
+from fog_learning.methods.fog.asynchronous.root import AsyncRoot
+from fog_learning.methods.fog.plan import Plan
+from fog_learning.methods.fog.trainer import Leaf
+from fog_learning.protocols.buffered import descriptor as buffered
+from fog_learning.protocols.buffered.evaluation import TrainerEvaluations
+from fog_learning.protocols.buffered.messages import SERVER
+from fog_learning.protocols.tree.places import Places
+
+MODE: Final = "with `rounds: {mode: async}`"
+MACHINES: Final[dict[str, type[Machine]]] = {SERVER: AsyncRoot, "aggregator": AsyncAggregator, "trainer": AsyncLeaf}
+
+
+def asynchronous(method: Method) -> Method:
+    """Return the descriptor of fog for its jobs with the section `rounds`."""
+    star = buffered.asynchronous(method)
+    return replace(
+        method,
+        source=f"{method.source}; {star.source}",
+        roles=tuple(replace(role, machine=MACHINES.get(role.name, role.machine)) for role in method.roles),
+        messages=tuple(dict.fromkeys((*method.messages, *star.messages, ClusterUpdate, ClusterEmpty))),
+        ops=tuple({op.name: op for op in (*method.ops, *star.ops)}.values()),
+        build=partial(build, method),
+        check=partial(check, method),
+    )
+
+
+def _below_the_root(job: JobFile) -> JobFile:
+    """Return the synchronous job that the clusters run."""
+    return replace(job, rounds=None, compression=None)
+
+
+def build(synchronous: Method, job: JobFile, plan: Struct, peer: Peer) -> Machine:
+    assert isinstance(plan, Plan)
+    if peer.role == SERVER:
+        return AsyncRoot(**asdict(buffered.server(job, plan, peer)), places=Places(peer.task), has_blocks=plan.has_blocks)
+    machine = synchronous.build(_below_the_root(job), plan, peer)
+    if isinstance(machine, Aggregator):
+        return AsyncAggregator(**asdict(machine) | {"head": AsyncHead(**asdict(machine.head))}, uplink=Uplink.of(job, peer))
+    if isinstance(machine, Leaf):
+        return AsyncLeaf(**asdict(machine), uplink=Uplink.of(job, peer), evaluations=TrainerEvaluations.of(job, peer.slot))
+    return machine
+
+
+def check(synchronous: Method, job: JobFile, plan: Struct) -> None:
+    """Raise ConfigError for keys that need a round in which all clusters take part."""
+    assert isinstance(plan, Plan)
+    refuse_idle(plan, "method", ("clusters",), f"{MODE} the clusters that answer first make a round, and rounds.buffer sets their number")
+    refuse_idle(plan, "method", ("deep", "deep_every"), f"{MODE} the clusters begin from different rounds, so no round has the deep blocks of all")
+    refuse_idle(plan, "method", ("movement",), f"{MODE} a cluster skips rounds of the root, by which examples arrive and their moves are planned")
+    if job.participation is not None:
+        raise ConfigError(
+            f"participation: it chooses among all nodes for one round, and {MODE} the clusters have no common round; remove the section, "
+            "or let each cluster close its rounds early with stragglers.quorum"
+        )
+    if job.compression is not None:
+        if plan.compressed != "root" and job.topology.layers != []:
+            raise ConfigError(
+                f"method.compressed: links inside a cluster carry changes of one model that all clusters share, and {MODE} each has another; "
+                "set compressed: root"
+            )
+        plan = replace(plan, compressed="all")
+    buffered.check_buffer(job, plan)
+    synchronous.check(_below_the_root(job), plan)

@@ -1,0 +1,174 @@
+"""Asynchronous fog in random schedules, its root alone, and what its jobs refuse."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError, OpError
+from fog_common.runtime.machine import Command, Delivered, Handle, Joined, Measure, Peer, Ran, Run, Send, Started
+from fog_common.runtime.slots import Slots
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import resolve_method
+from fog_learning.job.sections import JobFile
+from fog_learning.methods.fog.asynchronous.messages import ClusterEmpty, ClusterUpdate
+from fog_learning.protocols.buffered.messages import TurnUpdate
+from fog_sim.standins.shares_ops import OPS, examples, gain
+from support.few import few
+from support.schedules import Faults, Schedule
+from support.trees import tree
+
+
+def job(method: dict[str, Any] | None = None, **sections: Any) -> JobFile:
+    spec = {"name": "t", "method": {"name": "fog", **(method or {})}, "model": {"name": "mlp"}, "train": {"rounds": 8}}
+    return job_from({**spec, "rounds": {"mode": "async", "buffer": 2}, **sections})
+
+
+def fleet(*clusters: int, between: int = 0) -> tuple[Peer, ...]:
+    """A tree whose root has the name that a placement gives it."""
+    names = {"root": "server"}
+    return tuple(replace(p, task=names.get(p.task, p.task), parent=names.get(p.parent, p.parent)) for p in tree(*clusters, between=between))
+
+
+def _advance(task: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> Any:
+    each = range(numbers["updates"])
+    change = sum(numbers[f"n{i}"] * numbers[f"factor{i}"] * np.array(inputs[f"add{i}"]) for i in each) / sum(numbers[f"n{i}"] for i in each)
+    return {"weights": (inputs["weights"] + change).tolist()}, {}
+
+
+LIST_OPS = OPS | {
+    "difference": lambda task, inputs, numbers: ({"change": np.subtract(inputs["trained"], inputs["base"]).tolist()}, {}),
+    "advance": _advance,
+}
+
+
+def checked_models(schedule: Schedule) -> list[float]:
+    """Finish the run, check its result against the formula, and return the parameter of each version."""
+    finish, models = schedule.run(), [0.0]
+    assert not finish.why
+    orders = [record.order for record in schedule.seats["server"].history]
+    for version, order in enumerate(orders):
+        changes = [examples(slot) * (gain(slot) - 0.5 * models[base]) / (1 + version - base) ** 0.5 for slot, _, base in order]
+        models.append(models[-1] + sum(changes) / sum(examples(slot) for slot, _, _ in order))
+    trainings = [(slot, base) for order in orders for slot, _, base in order]
+    assert len(trainings) == len(set(trainings)) and len(orders) == schedule.job.train.rounds
+    assert schedule.contents[finish.refs["weights"].digest][0] == pytest.approx(models[-1], abs=1e-6)  # type: ignore[union-attr]
+    return models
+
+
+@pytest.mark.parametrize("seed", few([2, 41, 62, *range(100, 160)], 0, 2))
+def test_no_training_counts_twice_while_tasks_crash_and_trainers_change_their_clusters(seed: int):
+    peers = (*fleet(2, 1, 2, between=seed % 2 * 2), Peer("t5", "trainer", 5, "n5", "s5", "thing", parent="server"))
+    method = {"mode": "d2d", "consensus": {"shrink": 1e-9}} if seed % 3 == 2 else {"mode": "vertical"}
+    schedule = Schedule(job(method), 0, LIST_OPS, seed, Faults(crashes=4), peers=peers)
+    for _ in range(6):
+        for _ in range(schedule.random.randrange(40)):
+            if schedule.seats["server"].finished is None:
+                schedule.act()
+        seat = schedule.seats[f"t{schedule.random.randrange(6)}"]
+        if seat.peer.live:
+            old = schedule._kill(seat.peer.task, publish=False)
+            seat.peer = replace(seat.peer, parent=schedule.random.choice(["a0", "a1", "a2", "server"]))
+            schedule._return(old.task, gone=(old,))
+    checked_models(schedule)
+
+
+@pytest.mark.parametrize("seed", few(range(20), 0, 1))
+def test_each_evaluated_round_has_the_metrics_of_its_own_model(seed: int):
+    spec = job({"mode": "vertical"}, evaluation={"where": "federated", "every": 2}, train={"rounds": 4})
+    schedule = Schedule(spec, 0, LIST_OPS, seed, Faults(crashes=3) if seed else Faults(duplicate=0.0), peers=fleet(2, 1, 2, between=2))
+    models = checked_models(schedule)
+    losses = {record.round: record.numbers.get("rated_loss") for record in schedule.seats["server"].history}
+    assert losses == pytest.approx({1: None, 2: models[2], 3: None, 4: models[4]})
+    if not seed:
+        pooled = sum(examples(slot) * abs(gain(slot)) for slot in range(5)) / sum(map(examples, range(5)))
+        assert schedule.seats["server"].history[-1].numbers["accuracy"] == pytest.approx(pooled)
+        assert schedule.sent["EvaluationCall"] == 2 * 10, "one model for each link of the tree"
+
+
+def test_an_empty_cluster_holds_up_nobody_and_is_not_called_again():
+    schedule = Schedule(job(rounds={"mode": "async", "buffer": 3}), 0, LIST_OPS, 0, Faults(duplicate=0.0), peers=fleet(1, 0, 1))
+    checked_models(schedule)
+    assert {record.updates for record in schedule.seats["server"].history} == {2}
+    assert schedule.sent["ClusterEmpty"] == 1
+
+
+def test_the_job_fails_with_the_reason_when_no_cluster_can_train():
+    def broken(*_: Any) -> Any:
+        raise OpError("no rows")
+
+    why = Schedule(job(), 0, LIST_OPS | {"train": broken}, 0, peers=fleet(1, 1)).run().why
+    assert "a0: " in why and why.endswith("t0: training failed: no rows")
+
+
+class Rooted:
+    """A root that has invited a0 (slots 0 and 1) and a1 (slot 2)."""
+
+    def __init__(self, spec: JobFile | None = None) -> None:
+        self.peers = {peer.task: replace(peer, examples=10 if peer.slot >= 0 else 0) for peer in fleet(2, 1)}
+        method, plan = resolve_method(spec := spec or job())
+        self.root = method.build(spec, plan, self.peers["server"])
+        self.root.step(Started(tuple(self.peers.values())), 0.0)
+        self.calls = {each.to: each.message for each in self.root.step(Ran(("init",), {"weights": Handle("w")}), 0.0) if isinstance(each, Send)}
+
+    def update(self, head: str, *slots: int, rows: int = 10) -> list[Command]:
+        update = TurnUpdate(1, self.calls[head].bases[-1], Handle(head), rows)
+        return self.root.step(Delivered(head, ClusterUpdate(update, Slots.of(*slots))), 1.0)
+
+
+def test_the_root_refuses_a_training_that_two_clusters_bring():
+    rooted = Rooted()
+    assert [type(each) for each in rooted.update("a0", 0, 1)] == [Run]
+    rooted.root.step(Joined(replace(rooted.peers["t1"], parent="a1")), 1.0)
+    assert rooted.update("a1", 1, 2) == [Measure("updates", 1, "repeated")]
+    (advance,) = rooted.root.step(Ran(("checked", 0, 1)), 2.0)
+    assert isinstance(advance, Run) and advance.numbers["updates"] == 1
+    closed = rooted.root.step(Ran(advance.tag, {"weights": Handle("next")}), 3.0)
+    assert {each.to for each in closed if isinstance(each, Send)} == {"a0", "a1"}
+
+
+def test_a_strategy_learns_the_number_of_nodes_and_that_clusters_run_several_rounds():
+    rooted = Rooted(job({"period": 2, "mode": "vertical"}, strategy={"import": "mine:Mine"}, aggregation="each"))
+    rooted.update("a1", 2), rooted.update("a0", 0, 1)
+    rooted.root.step(Ran(("checked", 1, 1)), 2.0), rooted.root.step(Ran(("checked", 0, 1)), 2.0)
+    (run,) = rooted.root.step(Ran(("advanced", 1), {name: Handle(name) for name in ("weights", "add0", "add1")}), 3.0)
+    assert isinstance(run, Run) and [run.numbers[name] for name in ("count", "slot0", "slot1", "repeated")] == [3, -1, 2, 1]
+
+
+def test_the_root_believes_neither_foreign_slots_nor_too_many_examples_nor_a_trainer_below_a_head():
+    rooted = Rooted()
+    assert rooted.update("a1", 0, 2) == [Measure("updates", 1, "repeated")]
+    assert rooted.update("a0", 0, 1, rows=21)[0] == Measure("updates", 1, "bad")
+    assert "it claims 21 examples, its nodes have 20" in rooted.root.note()
+    rooted.calls["t0"] = rooted.calls["a0"]
+    assert rooted.update("t0", 0) == [Measure("updates", 1, "bad")]
+    assert rooted.root.step(Delivered("t0", ClusterEmpty(1, 0)), 1.0) == []
+
+
+@pytest.mark.parametrize(
+    ("method", "sections", "reason"),
+    [
+        ({"clusters": 0.5}, {}, "method.clusters.*rounds.buffer sets their number"),
+        ({"deep": ["fc1"], "deep_every": 2}, {}, "method.deep.*begin from different rounds"),
+        ({"movement": "optimal"}, {}, "method.movement.*skips rounds"),
+        ({}, {"participation": {"count": 2}}, "participation.*no common round"),
+        ({}, {"compression": {"up": {"topk": 0.1}}}, "method.compressed.*set compressed: root"),
+        ({"compressed": "root"}, {}, "method.compressed.*no section compression"),
+        ({}, {"rounds": {"mode": "async", "buffer": 1}}, "rounds.server_lr.*oscillate"),
+        ({"mode": "vertical"}, {"aggregation": "median"}, "rounds.buffer: median compares at least 3"),
+        ({}, {"stragglers": {"late": "accept"}}, "stragglers.late"),
+    ],
+)
+def test_what_needs_a_common_round_is_refused_with_its_reason(method: dict[str, Any], sections: dict[str, Any], reason: str):
+    with pytest.raises(ConfigError, match=reason):
+        resolve_method(job(method, **sections))
+
+
+def test_a_schedule_follows_the_rounds_of_the_root_which_a_node_of_a_star_does_not_count():
+    train = {"rounds": 8, "schedule": {"kind": "cosine"}}
+    assert job(train=train).train.lr_schedule is not None
+    with pytest.raises(ConfigError, match=r"train\.schedule: in asynchronous rounds"):
+        job({"name": "fedavg"}, train=train)
