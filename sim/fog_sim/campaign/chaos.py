@@ -65,7 +65,7 @@ from fog_sim.campaign.duals import DualBook
 from fog_sim.campaign.granted import GrantBook
 from fog_sim.campaign.inspector import Inspector, Played
 from fog_sim.campaign.learners import LearnerBook
-from fog_sim.campaign.moving_rows import RowBook
+from fog_sim.campaign.moving_rows import CodedRowBook, RowBook
 from fog_sim.campaign.oracles import JointBook, RingBook, StarBook, TreeBook, Verdict
 from fog_sim.campaign.paused import LostPause
 from fog_sim.campaign.personal import PersonalBook
@@ -166,6 +166,9 @@ AROUND_BRIEFLY = replace(AROUND, name="around-briefly", job={**RING, "train": {"
 AROUND_CODED = Scenario("around-coded", {**RING, "compression": {"up": {"ternary": 0.1}}}, tuple(uniform(4)), SLOW, CopyBook)
 JOINED = Scenario("joined", JOINED_JOB, (*uniform(4), CLOUD_2), STEPPING, JointBook)
 MOVING = Scenario("moving", MOVING_JOB, (*uniform(4), CLOUD_2), STEPPING, RowBook, max_bytes=200_000)  # the model grows by every row
+MOVING_SAMPLED = replace(MOVING, name="moving-sampled", job={**MOVING_JOB, "participation": {"count": 2}})
+FEW_ROWS: Final = {"participation": {"count": 3}, "compression": {"up": {"topk": 0.03}, "down": {"topk": 0.05}}}
+MOVING_CODED = replace(MOVING, name="moving-coded", job={**MOVING_JOB, **FEW_ROWS}, book=CodedRowBook)
 MOVING_UP = Scenario(
     "moving-up",
     MOVING_UP_JOB,
@@ -230,6 +233,7 @@ PERSONAL: Final = tuple(
     for name in ("own-models", "own-heads", "adapting")
 )
 DISTILLED = Scenario("distilled", read(JOBS / "distilled.yaml").root, (*uniform(4), CLOUD_2), CODING, OutputBook)
+DISTILLED_REGRESSION = replace(DISTILLED, name="distilled-regression", job=read(JOBS / "distilled-regression.yaml").root)
 RELATED = Scenario("related", read(JOBS / "related.yaml").root, (*uniform(4), CLOUD_2), UNEQUAL, DualBook, LOSING)
 QUICK = Fleet(
     link=LinkModel(up_bytes_s=1e6, down_bytes_s=1e6, latency_s=0.02), node=NodeModel(op_overhead_s=0.08), cloud=NodeModel(op_overhead_s=0.04)
@@ -298,6 +302,9 @@ SCENARIOS: Final = (
     OVER_AIR,
     *PERSONAL,
     DISTILLED,
+    DISTILLED_REGRESSION,
+    MOVING_SAMPLED,
+    MOVING_CODED,
     RELATED,
     *TEAMS,
     *LEARNERS,
