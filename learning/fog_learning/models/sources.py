@@ -97,8 +97,8 @@ class JointSpec(Struct, frozen=True):
         shape, features = self.whole.shape_before(self.first), self.features
         if not self.junction:
             if len({each[1:] for each in features}) > 1:
-                told = " and ".join(dict.fromkeys(map(str, features)))
-                raise ConfigError(f"the sources have features of shape {told}, which cannot be concatenated; join them after the last convolution")
+                named = " and ".join(dict.fromkeys(map(str, features)))
+                raise ConfigError(f"the sources have features of shape {named}, which cannot be concatenated; join them after the last convolution")
             shape = (sum(each[0] for each in features), *shape[1:])
         told = self.whole.told[self.first :]
         if told and not self.junction:  # an estimate, as if the block were only the layer that is widened

@@ -90,13 +90,19 @@ def write_module(
 
 
 def write_sources(
-    card: ModelCard, allow_models: Collection[str], writer: GraphWriter, values: list[str], sources: Mapping[str, Inputs], content: Buffer
-) -> tuple[str, int, ModelSpec]:
+    card: ModelCard,
+    allow_models: Collection[str],
+    writer: GraphWriter,
+    values: list[str],
+    spec: ModelSpec,
+    sources: Mapping[str, Inputs],
+    content: Buffer,
+) -> tuple[str, int]:
     """A JointWriter, whose model is one block. Arguments and errors as of `write_module`."""
     weights = decode(bytearray(content))
-    joint, network = joint_module(SUBJECT, card, sources, weights, torch.float32, allow_models)
+    network = joint_module(SUBJECT, card, sources, weights, torch.float32, allow_models)
     network.load_state_dict(weights)
-    spec, module = joint.whole, _BySlot(network, joint.whole.classes).eval()
+    module = _BySlot(network, spec.classes).eval()
 
     def examples(size: int) -> list[Tensor]:
         """Within 0 and 1, since the module may take whole numbers."""
@@ -108,7 +114,7 @@ def write_sources(
     _compare(module, proto, spec, examples)
     with torch.no_grad(), FlopCounterMode(display=False) as counter:
         module(examples(2))
-    return writer.border("all", _insert(writer, proto, values)[0].name, (spec.classes,)), counter.get_total_flops() // 2, spec
+    return writer.border("all", _insert(writer, proto, values)[0].name, (spec.classes,)), counter.get_total_flops() // 2
 
 
 def _insert(writer: GraphWriter, proto: ModelProto, values: list[str]) -> list[ValueInfoProto]:

@@ -51,8 +51,8 @@ SUBJECT: Final = "the file"
 ModuleWriter = Callable[[GraphWriter, str, ModelSpec, Buffer], tuple[str, int]]
 """(writer, name of the scaled rows, spec, result) -> (name of the output, FLOPs of a row): adds the blocks of a user's own module."""
 
-JointWriter = Callable[[GraphWriter, list[str], Mapping[str, Inputs], Buffer], tuple[str, int, ModelSpec]]
-"""The same over several sources: (writer, their scaled rows, their inputs, result) -> (name of the output, FLOPs of a row, the job's model)."""
+JointWriter = Callable[[GraphWriter, list[str], ModelSpec, Mapping[str, Inputs], Buffer], tuple[str, int]]
+"""The same over several sources: (writer, their scaled rows, spec, their inputs, result) -> (name of the output, FLOPs of a row)."""
 
 
 def result_model(
@@ -71,7 +71,8 @@ def result_model(
     if sources := source_inputs(SUBJECT, card, inputs, ""):
         values, features = [write_input(writer, name, [each]) for name, each in sources.items()], next(iter(sources.values())).features
         if is_own(card.model) and write_sources is not None:
-            value, flops, spec = write_sources(writer, values, sources, content)
+            spec = resolve_model(card.model, inputs.shape, card.outputs)
+            value, flops = write_sources(writer, values, spec, sources, content)
         else:
             joint = joint_spec(SUBJECT, card, sources, arrays)
             value, flops, spec = write_joint(writer, values, joint, _float32(arrays)), joint_flops(joint), joint.whole

@@ -56,7 +56,7 @@ def check_claimed(claimed: Export, store: FileStore, source: bytes, card: ModelC
     card, _ = read_card(SUBJECT, source, card)
     if card.learner is not UNSET:
         return _checked_learner(claimed, store)
-    model = result_model(source, card, _ends_only)
+    model = result_model(source, card, _ends_only, lambda writer, values, spec, *_: _ends_only(writer, values[0], spec, source))
     if claimed.precision == "float32" and model.heads:
         return _with_table(model_files(model).export, claimed)
     content = load_file(store, claimed.whole)

@@ -39,7 +39,6 @@ from fog_learning.models.build import build
 from fog_learning.models.frozen import frozen_names, trained_names
 from fog_learning.models.joint import network, outlined
 from fog_learning.models.layers import Shape
-from fog_learning.models.sources import JointSpec
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.user_code import admit_module, is_admitted
 from fog_learning.serving.results.result_file import Supplied, check_replaceable, file_card
@@ -195,7 +194,7 @@ def load(
     dtype = _dtype(weights)
     sources, threshold = source_inputs(path, card, inputs, node), None
     if sources:
-        module = joint_module(path, card, sources, weights, dtype, allow_models)[1]
+        module = joint_module(path, card, sources, weights, dtype, allow_models)
     else:
         spec = resolve_model(card.model, inputs.shape, card.outputs)
         check_whole(path, card, spec, weights)
@@ -276,13 +275,13 @@ def built_module(path: str, spec: ModelSpec, weights: Weights, dtype: torch.dtyp
 
 def joint_module(
     path: str, card: ModelCard, sources: Mapping[str, Inputs], weights: Weights, dtype: torch.dtype, allow_models: Collection[str]
-) -> tuple[JointSpec, nn.Module]:
-    """The same for a model over several sources, with its spec. sources: as `source_inputs` gives them."""
+) -> nn.Module:
+    """The same for a model over several sources. sources: as `source_inputs` gives them."""
     spec = joint_spec(path, card, sources, weights, lambda each: outlined(each, _built(path, each, dtype, allow_models)))
     module = network(spec, dtype)
     if spec.whole.factory:
         check_shapes(path, spec.whole, {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}, weights)
-    return spec, module
+    return module
 
 
 def _built(path: str, spec: ModelSpec, dtype: torch.dtype, allow_models: Collection[str], seed: int = 0) -> nn.Module:
