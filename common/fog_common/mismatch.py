@@ -96,7 +96,8 @@ def _problems(value: Any, kind: kinds.Type, path: Path) -> Iterator[tuple[Path, 
         case kinds.UnionType():
             tries = [list(_problems(value, option, path)) for option in kind.types]
             if all(tries):
-                deep = [tried for tried in tries if tried[0][0] != path]  # the right kind of value with a problem inside
+                # the right kind of value, with a problem inside or a key missing
+                deep = [tried for tried in tries if tried[0][0] != path or tried[0][1].startswith("key ")]
                 yield from deep[0] if len(deep) == 1 else [(path, f"expected {_words(kind)}, got {_got(path, value)}")]
         case kinds.AnyType():
             yield from _not_finite(value, path)

@@ -145,6 +145,7 @@ BAD = [
     ("stragglers of gossip", {"method": "method: {name: gossip}", "stragglers": "stragglers: {deadline_s: 9}"}, 4, "stragglers: method gossip does not read this section; remove it"),
     ("stragglers of fcddt", {"method": "method: {name: fcddt}", "stragglers": "stragglers: {deadline_s: 9}"}, 4, "stragglers: method fcddt does not read this section; remove it"),
     ("section twice", {"model2": "model: {name: cnn}"}, 4, "model: key given twice, first on line 3"),
+    ("a key that an optional section needs", {"rounds": "rounds: {mode: async}"}, 4, "rounds: key 'buffer' is missing"),
     ("a section that is none", {"train": "train: 3"}, 4, "train: expected a mapping (key: value), got 3"),
     ("an empty section", {"train": "train:"}, 4, "train: expected a mapping (key: value), got nothing"),
 ]  # fmt: skip
