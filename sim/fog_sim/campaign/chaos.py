@@ -212,6 +212,7 @@ SIDEWAYS_CODED = replace(
     job={**CODED_TREE, "method": {**TREE["method"], "mode": "d2d", "compressed": "upper", "period": [2]}},
     book=CarryBook,
 )
+TREE_AUTO = replace(UPWARDS, name="tree-auto", job={**CODED_TREE, "compression": {"up": "auto", "down": {"quantize": 8}}}, book=CarryBook)
 LOSING: Final[tuple[Kind, ...]] = (*ON_NODES, *ON_FLEET, *("lose_disk",) * 6, *("drain",) * 2)
 CODED_JOB: Final[dict[str, Any]] = read(JOBS / "coded.yaml").root
 CODING = replace(UNEQUAL, node=NodeModel(op_overhead_s=0.4))
@@ -259,6 +260,13 @@ LEARNERS: Final = (
     replace(LEARNER, name="learner-buffered-federated", job={**ANY_TWO, **FEDOPT}, fleet=UNEQUAL),
     replace(UPWARDS, name="learner-tree", job=IN_A_TREE, book=LearnerBook),
     replace(UPWARDS, name="learner-tree-adam", job={**IN_A_TREE, "method": {**IN_A_TREE["method"], "server_optimizer": "adam"}}, book=LearnerBook),
+    replace(
+        UPWARDS_CODED,
+        name="learner-tree-auto",
+        job={**IN_A_TREE, "compression": {"up": "auto"}, "stragglers": {"quorum": 0.5}},
+        book=LearnerBook,
+        kinds=UPWARDS.kinds,
+    ),
     replace(UPWARDS, name="learner-blocks", job={**IN_A_TREE, **IN_BLOCKS}, book=LearnerBook),
     replace(
         UPWARDS, name="learner-tree-coded", job={**IN_A_TREE, **SPARSE, "stragglers": {"quorum": 0.5}}, nodes=UPWARDS_CODED.nodes, book=LearnerBook
@@ -298,6 +306,7 @@ SCENARIOS: Final = (
     *(BUFFERED, BUFFERED_CODED, AROUND_CODED, AROUND_BRIEFLY, UPWARDS_CODED, SIDEWAYS_CODED, CODED, CODED_LATE, CODED_SAMPLED, CODED_AUTO),
     TREE_FEDERATED,
     *(BUFFERED_SAMPLED, BUFFERED_SAMPLED_CODED),
+    TREE_AUTO,
     SCHEDULED,
     OVER_AIR,
     *PERSONAL,
