@@ -136,7 +136,8 @@ class Aggregator(Alarm, kw_only=True):
     def _downlink(self, name: str) -> Downlink:
         below = self.head.intake.compressed
         assert self.compressed and below and below.base is not None
-        return Downlink(below.base, self.compressed.channel.follower.log, self.compressed.call and self.compressed.call.up)
+        call = self.compressed.call
+        return Downlink(below.base, self.compressed.channel.follower.log, call.up if call else None)
 
     def _react(self, event: Event, now: float) -> list[Command]:
         if isinstance(event, Joined):

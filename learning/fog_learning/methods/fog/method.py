@@ -209,7 +209,9 @@ def check(job: JobFile, plan: Struct) -> None:
     if plan.deep and job.averaging.rule == "clipped":
         raise ConfigError("aggregation: clipped measures updates of all blocks, which method.deep leaves out at times; choose another rule")
     if job.stragglers.late == "accept":
-        raise ConfigError("stragglers.late: fog drops what comes after its round; expected drop, got accept")
+        raise ConfigError(
+            "stragglers.late: a cluster's mean holds updates of one round only; set late: drop, or let slow clusters count later with `rounds: {mode: async}`"
+        )
 
 
 def _check_compression(job: JobFile, plan: Plan) -> None:
@@ -230,7 +232,10 @@ def _check_compression(job: JobFile, plan: Plan) -> None:
     periods = [plan.period] * 2 if isinstance(plan.period, int) else plan.period
     if layers := [layer for layer, period in enumerate(periods, 1) if period > 1 and layer > plan.plain_layers]:
         fix = f"compressed: upper with period: [{periods[0]}]" if layers == [1] or isinstance(plan.period, int) else ""
-        raise ConfigError(f"method.period: rounds within a cluster are not compressed; set {fix and f'{fix}, or '}compressed: root")
+        raise ConfigError(
+            "method.period: compressed links carry changes of the root's model, but rounds within a cluster begin from other models; "
+            f"set {fix and f'{fix}, or '}compressed: root"
+        )
 
 
 def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:

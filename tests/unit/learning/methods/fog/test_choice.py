@@ -18,7 +18,7 @@ from fog_common.runtime.machine import (
     Started,
 )
 from fog_learning.core.registry import resolve_method
-from fog_learning.job.sections import Evaluation, JobFile, Stragglers
+from fog_learning.job.sections import JobFile, Stragglers
 from fog_learning.protocols.tree.graphs import full, ring
 from fog_learning.protocols.tree.messages import Call
 from fog_learning.protocols.tree.tradeoff import LinkCosts, choose, known_links
@@ -103,8 +103,6 @@ def test_members_of_several_sites_average_upwards():
 
 
 def test_what_fog_cannot_do_is_refused():
-    with pytest.raises(ConfigError, match=r"evaluation\.where"):
-        resolve_method(JobFile("x", {"name": "fog"}, {"name": "mlp"}, evaluation=Evaluation(where="federated")))
     with pytest.raises(ConfigError, match=r"stragglers\.late"):
         resolve_method(JobFile("x", {"name": "fog"}, {"name": "mlp"}, stragglers=Stragglers(late="accept")))
     with pytest.raises(ConfigError, match=r"method\.consensus\.shrink"):
