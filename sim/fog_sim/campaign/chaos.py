@@ -251,6 +251,7 @@ ANY_TWO: Final = {**UNEVALUATED, "train": {"rounds": 30}, "rounds": {"mode": "as
 IN_A_TREE: Final = {**UNEVALUATED, "method": {"name": "fog", "mode": "vertical"}, "nodes": TREE["nodes"]}
 IN_BLOCKS: Final = {"method": {"name": "fog", "period": 2, **CLOSELY}, "train": {"rounds": 6}, "evaluation": {"by": "data_node", "every": 3}}
 ON_A_RING: Final = {**UNEVALUATED, "method": {"name": "gossip", "consensus": RING["method"]["consensus"]}, "train": {"rounds": 8}}
+TRACED: Final = {"strategy": {"import": "fog_sim.campaign.traced:TracedStrategy"}}
 LEARNERS: Final = (
     LEARNER,
     replace(LEARNER, name="learner-sampled", job={**LEARNER_JOB, **TWO_A_ROUND, "evaluation": {"every": 8}, "aggregation": "median"}, fleet=LONG),
@@ -272,6 +273,9 @@ LEARNERS: Final = (
         UPWARDS, name="learner-tree-coded", job={**IN_A_TREE, **SPARSE, "stragglers": {"quorum": 0.5}}, nodes=UPWARDS_CODED.nodes, book=LearnerBook
     ),
     replace(UPWARDS, name="learner-tree-federated", job={**IN_A_TREE, **SPARSE, **FEDERATED, "train": {"rounds": 4}}, book=LearnerBook),
+    replace(LEARNER, name="learner-strategy", job={**LEARNER_JOB, **TRACED}),
+    replace(LEARNER, name="learner-strategy-coded", job={**UNEVALUATED, **SPARSE, **TRACED, "stragglers": CODED_JOB["stragglers"]}, fleet=CODING),
+    replace(UPWARDS, name="learner-strategy-tree", job={**IN_A_TREE, **TRACED}, book=LearnerBook),
     replace(LEARNER, name="learner-ring", job=ON_A_RING),
     replace(LEARNER, name="learner-ring-coded", job={**ON_A_RING, "compression": {"up": {"ternary": 0.1}}}),
     replace(LEARNER, name="learner-ring-federated", job={**ON_A_RING, "train": {"rounds": 3}, "evaluation": {"where": "federated"}}),
@@ -326,7 +330,7 @@ SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[..., serving
 }
 """Name -> (the schedule of a seed, its run), of the jobs that serve."""
 FAMILIES: Final = {"learners": LEARNERS, "paused": LOST_PAUSES, "sites": SITES_FAMILY}
-REPEATABLE: Final = (STAR.name, SAMPLED.name, LEARNER.name, "learner-sampled", "learner-tree", "learner-tree-adam", "paused-star")
+REPEATABLE: Final = (STAR.name, SAMPLED.name, LEARNER.name, "learner-sampled", "learner-strategy", "learner-tree", "learner-tree-adam", "paused-star")
 """Scenarios in which a run that counted every update ends with the weights of the undisturbed run."""
 BATCH: Final = 16
 
