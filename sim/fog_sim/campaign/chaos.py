@@ -22,6 +22,7 @@ Ops are exact numbers (fog_sim.campaign.oracles), so that what is counted can be
 - where nodes exchange outputs, a consensus is the sum that it names, and a node's model has each round once and loses none that counted;
 - the models of multi-task learning are those of the duals that the history names, and the dual objective does not fall;
 - agents that learn to act draw the same transitions by the same ids, and learn of each round once (fog_sim.campaign.teams);
+- a cut or centralised model takes each step once, and the nodes evaluate the weights of the right round (fog_sim.campaign.cut);
 - a Learner's state has each round at most once and every training that counted, its metrics reach the history, and only its roles run it;
 - the states of the hosts and of the coordinator break none of their invariants, looked at every second.
 
@@ -60,6 +61,7 @@ from fog_sim.campaign.buffered import BufferBook, CodedBufferBook
 from fog_sim.campaign.carried import CarryBook
 from fog_sim.campaign.coded import CodedBook
 from fog_sim.campaign.copies import CopyBook
+from fog_sim.campaign.cut import StepCounter
 from fog_sim.campaign.distilled import OutputBook
 from fog_sim.campaign.duals import DualBook
 from fog_sim.campaign.granted import GrantBook
@@ -165,6 +167,17 @@ AROUND_BRIEFLY = replace(AROUND, name="around-briefly", job={**RING, "train": {"
 """It ends while faults still begin, so that they hit the collection of the result."""
 AROUND_CODED = Scenario("around-coded", {**RING, "compression": {"up": {"ternary": 0.1}}}, tuple(uniform(4)), SLOW, CopyBook)
 JOINED = Scenario("joined", JOINED_JOB, (*uniform(4), CLOUD_2), STEPPING, JointBook)
+ON_THE_NODES: Final = {"name": "chaos", "model": JOINED_JOB["model"], "train": {"rounds": 8}, "evaluation": {"where": "federated"}}
+CUT_JOB: Final = {**ON_THE_NODES, "method": {"name": "fcddt", "u_shaped": True, "round_steps": 3}}
+COLLECTED_JOB: Final = {**ON_THE_NODES, "method": {"name": "centralized", "round_steps": 3}, "privacy": {"share_samples": True}}
+STEP_BY_STEP: Final = tuple(
+    Scenario(name, job, (*uniform(4), CLOUD_2), STEPPING, StepCounter)
+    for name, job in {
+        "cut": CUT_JOB,
+        "cut-sampled": {**CUT_JOB, "participation": {"count": 2}},
+        "collected": {**COLLECTED_JOB, "train": {"rounds": 60}},
+    }.items()
+)
 MOVING = Scenario("moving", MOVING_JOB, (*uniform(4), CLOUD_2), STEPPING, RowBook, max_bytes=200_000)  # the model grows by every row
 MOVING_SAMPLED = replace(MOVING, name="moving-sampled", job={**MOVING_JOB, "participation": {"count": 2}})
 FEW_ROWS: Final = {"participation": {"count": 3}, "compression": {"up": {"topk": 0.03}, "down": {"topk": 0.05}}}
@@ -313,6 +326,7 @@ SCENARIOS: Final = (
     TREE_AUTO,
     SCHEDULED,
     OVER_AIR,
+    *STEP_BY_STEP,
     *PERSONAL,
     DISTILLED,
     DISTILLED_REGRESSION,

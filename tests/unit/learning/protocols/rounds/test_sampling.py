@@ -59,7 +59,7 @@ def read(participation: dict[str, Any], **sections: Any) -> JobFile:
         ({"count": 2}, {"method": {"name": "fog", "movement": "none"}, "data": {"arrive": {"intervals": 300}}}, "method.movement: moving examples"),
         ({"count": 2, "by": "importance"}, {"aggregation": "median"}, "participation.by: importance scales updates, which median compares"),
         ({"count": 2, "by": "importance"}, {"method": {"name": "fog", "period": 2}}, "method.period: by: importance"),
-        ({"count": 2}, {"method": {"name": "gossip"}}, "participation: method gossip does not read"),
+        ({"count": 2}, {"method": {"name": "gossip"}}, "participation: method gossip has no server that calls"),
     ],
 )
 def test_a_section_that_cannot_be_heeded_is_refused(section: dict[str, Any], others: dict[str, Any], text: str):
@@ -69,7 +69,7 @@ def test_a_section_that_cannot_be_heeded_is_refused(section: dict[str, Any], oth
 
 def test_only_these_methods_read_the_section():
     reading = [name for name, method in METHODS.items() if "participation" in method.sections]
-    assert reading == ["distill", "ditto", "fedavg", "fedper", "fmtl", "fog", "per_fedavg"]
+    assert reading == ["distill", "ditto", "fcddt", "fedavg", "fedper", "fmtl", "fog", "network_aware", "per_fedavg"]
 
 
 def test_a_fraction_is_rounded_up():
