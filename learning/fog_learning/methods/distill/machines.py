@@ -40,12 +40,12 @@ class ConsensusServer(Server, kw_only=True):
         tag, numbers = ("added", self.round, index, slot), {"slot": slot, **self._form}
         if not self.rules.streams:  # the op only checks the update, which is kept until the round closes
             return Run("add_outputs", {"add": update.weights}, tag, numbers)
-        self.sum = Handle(f"sum{self.round}")
-        return Run("add_outputs", {"sum": self.sum, "add": update.weights}, tag, numbers, {"sum": self.sum})
+        self.tally.sum = Handle(f"sum{self.round}")
+        return Run("add_outputs", {"sum": self.tally.sum, "add": update.weights}, tag, numbers, {"sum": self.tally.sum})
 
     def _merging(self) -> list[Command]:
         assert self.weights is not None
-        refs: dict[str, Ref] = {"before": self.weights, **({} if self.sum is None else {"sum": self.sum})}
+        refs: dict[str, Ref] = {"before": self.weights, **({} if self.tally.sum is None else {"sum": self.tally.sum})}
         numbers: OpNumbers = {**self._form, "temperature": self.temperature}
         if not self.rules.streams:
             kept = [answer.weights for answer in self._good() if answer.weights is not None]
