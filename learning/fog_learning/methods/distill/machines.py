@@ -39,6 +39,7 @@ class ConsensusServer(Server, kw_only=True):
         slot = update.slots.members[0]
         tag, numbers = ("added", self.round, index, slot), {"slot": slot, **self._form}
         if not self.rules.streams:  # the op only checks the update, which is kept until the round closes
+            self.tally.answers[index].weights = update.weights
             return Run("add_outputs", {"add": update.weights}, tag, numbers)
         self.tally.sum = Handle(f"sum{self.round}")
         return Run("add_outputs", {"sum": self.tally.sum, "add": update.weights}, tag, numbers, {"sum": self.tally.sum})
