@@ -110,7 +110,7 @@ def write_sources(
         return [torch.rand(size, *each.shape, generator=draws) for each in sources.values()]
 
     names, free = [f"{INPUT}_{slot}" for slot in range(len(values))], [{0: torch.export.Dim.DYNAMIC} for _ in values]
-    proto = anonymous(exported(module, (examples(2),), (free,), f"model {spec.name}", OPSET, names))  # type: ignore[arg-type]
+    proto = anonymous(exported(module, (examples(2),), (free,), f"model {spec.name}", OPSET, names))
     _compare(module, proto, spec, examples)
     with torch.no_grad(), FlopCounterMode(display=False) as counter:
         module(examples(2))

@@ -157,7 +157,7 @@ def test_placement_prices_the_measured_blocks_of_a_module_as_those_of_a_built_in
     ("module", "method", "said"),
     [
         ("Residual", {"name": "fpl", "junction": {"before": "neck"}}, "the model has no block 'neck'; it has stem, deep, body, head"),
-        pytest.param("Normalised", FPL, "use GroupNorm or LayerNorm in the place of BatchNorm", marks=pytest.mark.thorough),
+        pytest.param("Normalised", FPL, "use GroupNorm or LayerNorm in the place of BatchNorm", marks=pytest.mark.slow),
         pytest.param(
             "Residual", {"name": "split", "before": "deep"}, "block deep of model support.modules:Residual cannot be widened", marks=pytest.mark.slow
         ),
