@@ -5,9 +5,8 @@ B rows of a batch. Networks compute on the CPU, a user's own module in evaluatio
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import reduce
 from typing import Any
 
 import numpy as np
@@ -15,11 +14,11 @@ import torch
 from torch import Tensor
 
 from fog_common.errors import ConfigError, OpError
-from fog_learning.core.array_backend import JobBackend
 from fog_learning.core.arrays import Array
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.data.streams import stream
+from fog_learning.methods.marl.ops.errors import squared
 from fog_learning.methods.marl.ops.payloads import action_type, unpacked
 from fog_learning.methods.marl.ops.practice import Practice
 from fog_learning.methods.marl.ops.replay import Lived
@@ -27,25 +26,6 @@ from fog_learning.methods.marl.plan import TeamPlan, team_plan
 from fog_learning.training import passes
 from fog_learning.training.backends.dense import DenseNetwork
 from fog_learning.training.backends.tensors import TensorBackend
-
-
-def squared(parts: Sequence[Array]) -> tuple[float, Array]:
-    """The team's temporal-difference error in value decomposition (Sunehag et al. 2018, section 3).
-
-    With Q = Σ q_i the error of a transition is δ = r + γ Σ max q'_i - Σ q_i: the sum of one part for each agent, the first of which includes r.
-
-    (loss, dloss/dq (B,)) for the mean squared error whose parts, (B,) each, are added in this order.
-    """
-    error = reduce(np.add, parts)
-    return float(np.square(error).mean()), (error * -2) * (error.dtype.type(1) / len(error))
-
-
-def add_errors(backend: JobBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """argument: each slot's part of the error, (B,). result: dloss/dq for each slot, the same for all. loss: of the batch."""
-    train = backend.job.train
-    parts = [unpacked(content, train.dtype, (train.batch_size,), f"the values of agent-{slot}") for slot, content in enumerate(inputs["argument"])]
-    loss, slopes = squared(parts)
-    return {"result": (slopes.tobytes(),) * len(parts)}, {"loss": loss}
 
 
 class QNetwork:
