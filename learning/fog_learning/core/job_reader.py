@@ -25,11 +25,10 @@ from fog_learning.core.job_checks.strategy import check_strategy
 from fog_learning.core.method import Method
 from fog_learning.core.registry import METHODS, method_of, resolve_method
 from fog_learning.data.known import known_shape
-from fog_learning.job.checks import check, refuse_idle
+from fog_learning.job.checks import check, refuse_idle, with_windows
 from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import GivenScale, JobFile, Nodes, Partition, Select
 from fog_learning.job.views import unequal
-from fog_learning.job.window_checks import with_windows
 from fog_learning.models import check_model, resolve_model
 from fog_learning.models.groups import check_groups, check_section
 

@@ -23,8 +23,7 @@ from fog_common.wire.api.shown import TAKEN
 from fog_learning.core.job_checks.anomalies import check_anomalies
 from fog_learning.core.job_checks.train_options import check_train_options
 from fog_learning.core.method import Method, Section
-from fog_learning.job.own_models import OwnModels
-from fog_learning.job.sections import JobFile
+from fog_learning.job.sections import JobFile, OwnModels
 
 SHIPPED: Final = "fog_learning.methods"
 GROUP: Final = "foglearn.methods"

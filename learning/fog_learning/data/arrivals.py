@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fog_learning.data.streams import stream
-from fog_learning.job.arrivals import Arrivals
+from fog_learning.job.sections import Arrivals
 
 if TYPE_CHECKING:
     import numpy as np

@@ -18,22 +18,94 @@ from msgspec.structs import replace
 from fog_common.ids import Id
 from fog_common.wire.consent import Sharing
 from fog_common.wire.inputs import ColumnKind
-from fog_learning.job.adaptation import Adaptation
+from fog_common.wire.types import FEW
 from fog_learning.job.aggregation import Aggregation, Rule
-from fog_learning.job.arrivals import Arrivals
-from fog_learning.job.asynchrony import Asynchrony
 from fog_learning.job.compression import Compression
 from fog_learning.job.learner import LearnerSection
 from fog_learning.job.objectives import DEFAULT_OBJECTIVE, OBJECTIVES, Prices
-from fog_learning.job.own_models import OwnModels
 from fog_learning.job.participation import Participation
-from fog_learning.job.public import PublicData
 from fog_learning.job.schedule import Kind, Schedule
-from fog_learning.job.shared import SharedData
 from fog_learning.job.strategy import StrategySection
 from fog_learning.job.table_format import TableFormat
 from fog_learning.job.views import WHOLE, Transform, View
 from fog_learning.job.windows import Windows
+
+
+class Asynchrony(Struct, frozen=True, forbid_unknown_fields=True):
+    mode: Literal["async"]
+    """Set this to `async`, which is the only mode."""
+    buffer: Annotated[int, Meta(ge=1, le=FEW)]
+    """The number of updates, each from a different node, that closes a round. About a fifth of the nodes is a good start. In `fog`, each update is
+    that of a cluster directly below the root. A buffer of 1 needs a `server_lr` below 1, here or in the server optimiser."""
+    max_staleness: Annotated[int, Meta(ge=0)] | None = None
+    """Rejects an update if more than this many rounds have closed since the model that it was trained from. If it is left out, there is no limit."""
+    server_lr: Annotated[float, Meta(gt=0, le=100)] = 1.0
+    """The server's learning rate: each round adds the mean of its updates, multiplied by this, to the model. A server optimiser or a strategy takes
+    that product as the round's mean update."""
+
+
+class Adaptation(Struct, frozen=True, forbid_unknown_fields=True):
+    steps: Annotated[tuple[Annotated[int, Meta(ge=0, le=10_000)], ...], Meta(min_length=1, max_length=8)] = (0, 1, 5, 20)
+    """The numbers of fine-tuning steps after which the model is evaluated, in ascending order. The steps are plain SGD, without a schedule or
+    clipping."""
+    lr: Annotated[float, Meta(gt=0)] | None = None
+    """The learning rate of these steps. If it is left out, it is `method.adapt_lr` for `per_fedavg` and `train.lr` for other methods."""
+    held_out: Annotated[int, Meta(ge=0, le=10_000)] = 0
+    """The number of slots, counted from the first, that never train. They show how well the model adapts to nodes that join later."""
+
+    def __post_init__(self) -> None:
+        if list(self.steps) != sorted(set(self.steps)):
+            raise ValueError(f"steps: expected ascending numbers, e.g. [0, 1, 5, 20], got {list(self.steps)}")
+
+
+class OwnModels(Struct, frozen=True, forbid_unknown_fields=True):
+    to: Literal["result", "nodes", "nowhere"] | None = None
+    """Where the models go. `result` sends them to the coordinator as part of the job's result. `nodes` keeps each on its node, as
+    `models/JOB.safetensors` in the agent's state folder. `nowhere` discards them. If it is left out, it is `nodes` for `fedavg` with `layers`, and
+    `result` for other methods."""
+    wait_s: Annotated[float, Meta(gt=0, le=86_400)] = 120.0
+    """How many seconds the job waits for the nodes' models at its end."""
+    most_mb: Annotated[int, Meta(ge=1, le=16_000)] = 1000
+    """The largest total size of the models in the result, in MB. The root's node and the coordinator hold them all in memory. If they exceed this,
+    the largest are left out."""
+
+
+class Arrivals(Struct, frozen=True, forbid_unknown_fields=True):
+    """Each node's training rows arrive in a random order that the job's seed gives; or as they come to the node's files."""
+
+    intervals: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
+    """The number of intervals over which the examples arrive, in a random order that depends on the seed. Leave it out with `rate: live`."""
+    rate: Literal["steady", "uniform", "poisson", "live"] = "uniform"
+    """How many examples arrive in an interval. `steady` is always the mean, `uniform` is between 0 and twice the mean, and `poisson` follows a
+    Poisson distribution. `live` takes the examples that were added to the node's files since the last round."""
+    part: Annotated[float, Meta(gt=0, le=1)] = 1.0
+    """The fraction of a node's examples that arrives over all intervals, on average."""
+
+    def __post_init__(self) -> None:
+        if (self.rate == "live") == (self.intervals > 0):
+            raise ValueError("intervals: set the number of intervals over which the examples arrive; with rate: live leave the key out")
+
+
+class SharedData(Struct, frozen=True, forbid_unknown_fields=True):
+    """Each node gives a part of its rows, which all others may train on, too (Zhao et al. 2018; fog learning, III-B 3)."""
+
+    part: Annotated[float, Meta(gt=0, le=1)] = 0.05
+    """The fraction of each node's training examples that is shared, with the classes in the same proportions as on that node."""
+    to: Literal["all", "lacking"] = "all"
+    """With `all`, every node receives all shared examples. With `lacking`, a node receives only the classes of which it has few."""
+    most_mb: Annotated[float, Meta(gt=0, le=1e6)] = 100.0
+    """The largest total size of the shared examples, in MB. If necessary, each node shares fewer."""
+
+
+class PublicData(Struct, frozen=True, forbid_unknown_fields=True):
+    """The same rows on every node with data. No job sends them, and their labels are not used."""
+
+    rows: Annotated[int, Meta(ge=1)]
+    """The number of public examples. They are drawn with the job's seed."""
+    name: Id | None = None
+    """A separate data set that every node has, which is required with `data.local`. If it is left out, the examples are taken out of `data.name`
+    before that is partitioned."""
+
 
 Count = Annotated[int, Meta(ge=1)]
 Positive = Annotated[float, Meta(gt=0)]

@@ -12,8 +12,7 @@ from fog_learning.compression.vectors import VectorForm
 from fog_learning.core.array_backend import run_plain
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.registry import method_of
-from fog_learning.job.asynchrony import Asynchrony
-from fog_learning.job.sections import JobFile
+from fog_learning.job.sections import Asynchrony, JobFile
 from fog_sim.campaign.oracles import Verdict
 from fog_sim.replay import replay
 from fog_sim.standins.integers import StandinBackend, examples

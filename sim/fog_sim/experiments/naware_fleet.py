@@ -10,7 +10,7 @@ from msgspec import Struct
 from numpy.typing import NDArray
 
 from fog_learning.data.arrivals import arrival_counts
-from fog_learning.job.arrivals import Arrivals
+from fog_learning.job.sections import Arrivals
 from fog_learning.protocols.offload.movement.planning import cheapest_plan
 from fog_learning.protocols.offload.movement.problem import Integers, MovementPlan, MovementProblem, full_mesh, movement_problem, plan_of
 

@@ -34,7 +34,7 @@ from fog_learning.core.evaluation_sums import federated_numbers, rated_numbers
 from fog_learning.core.ledger import Ledger
 from fog_learning.methods.centralized.messages import AskSamples, NoSamples, Plan, Samples
 from fog_learning.protocols.evaluator.federated import PeerEvaluations
-from fog_learning.protocols.evaluator.messages import ModelRated
+from fog_learning.protocols.evaluator.remote import ModelRated
 
 OPT = Handle("opt")
 WAIT_S = 300.0

@@ -31,7 +31,7 @@ from fog_learning.methods.centralized.center import Center
 from fog_learning.methods.centralized.costs import demands, traffic
 from fog_learning.methods.centralized.messages import AskSamples, NoSamples, Plan, Samples
 from fog_learning.methods.centralized.source import SampleSource
-from fog_learning.protocols.evaluator.messages import ModelRated, RateModel
+from fog_learning.protocols.evaluator.remote import ModelRated, RateModel
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:

@@ -16,7 +16,7 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_learning.methods.centralized.messages import AskSamples, NoSamples, Samples
-from fog_learning.protocols.evaluator.messages import ModelRated, RateModel
+from fog_learning.protocols.evaluator.remote import ModelRated, RateModel
 
 
 class SampleSource(Machine):

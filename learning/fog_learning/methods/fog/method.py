@@ -53,9 +53,8 @@ from fog_learning.methods.fog.root import Root, Senders
 from fog_learning.methods.fog.trainer import Leaf
 from fog_learning.models import MODELS, nominal_spec
 from fog_learning.protocols.evaluator import descriptor as rater
-from fog_learning.protocols.evaluator.messages import EVALUATOR
-from fog_learning.protocols.evaluator.remote import RemoteEvaluation
-from fog_learning.protocols.evaluator.task import Evaluator
+from fog_learning.protocols.evaluator.descriptor import Evaluator
+from fog_learning.protocols.evaluator.remote import EVALUATOR, RemoteEvaluation
 from fog_learning.protocols.offload.movement import descriptor as movement
 from fog_learning.protocols.offload.movement.descriptor import check_movement, may_have
 from fog_learning.protocols.offload.movement.lost_rows import LostTrainers

@@ -57,9 +57,8 @@ from fog_learning.methods.gossip.messages import AskModel, Halted, Here, Model, 
 from fog_learning.methods.gossip.observer import Observer
 from fog_learning.methods.gossip.peer import GossipPeer
 from fog_learning.protocols.evaluator import descriptor as rater
-from fog_learning.protocols.evaluator.messages import EVALUATOR
-from fog_learning.protocols.evaluator.remote import RemoteEvaluation
-from fog_learning.protocols.evaluator.task import Evaluator
+from fog_learning.protocols.evaluator.descriptor import Evaluator
+from fog_learning.protocols.evaluator.remote import EVALUATOR, RemoteEvaluation
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.tree.messages import Consensus
 from fog_learning.protocols.tree.mixing import Mixing, Share

@@ -38,8 +38,7 @@ from fog_learning.core.source_contributions import without_parts
 from fog_learning.methods.gossip.collection import TAG, Collection
 from fog_learning.methods.gossip.messages import AskModel, Halted, Plan, Report, Told
 from fog_learning.protocols.evaluator.federated import PeerEvaluations
-from fog_learning.protocols.evaluator.messages import ModelRated
-from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
+from fog_learning.protocols.evaluator.remote import ModelRated, RemoteEvaluation, evaluated_remotely
 from fog_learning.protocols.rounds import origin
 from fog_learning.protocols.rounds.strikes import MOST_EXAMPLES
 from fog_learning.protocols.rounds.train_metrics import LOSS, mean_metrics, train_metrics

@@ -31,7 +31,7 @@ from fog_common.runtime.machine import (
 )
 from fog_common.runtime.slots import Slots
 from fog_learning.methods.gossip.messages import AskModel, Cut, Halted, Here, Instance, Model, Plan, Report, Silent, Told
-from fog_learning.protocols.evaluator.messages import ModelRated, RateModel
+from fog_learning.protocols.evaluator.remote import ModelRated, RateModel
 from fog_learning.protocols.rounds.alarm import Alarm
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.strikes import MOST_EXAMPLES

@@ -50,9 +50,8 @@ from fog_learning.protocols.buffered.sampling import TurnSampler
 from fog_learning.protocols.buffered.server import BufferServer
 from fog_learning.protocols.buffered.trainer import BufferTrainer
 from fog_learning.protocols.evaluator import descriptor as evaluator
-from fog_learning.protocols.evaluator.messages import EVALUATOR
-from fog_learning.protocols.evaluator.remote import RemoteEvaluation
-from fog_learning.protocols.evaluator.task import Evaluator
+from fog_learning.protocols.evaluator.descriptor import Evaluator
+from fog_learning.protocols.evaluator.remote import EVALUATOR, RemoteEvaluation
 from fog_learning.protocols.rounds import first_weights
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.strikes import Strikes

@@ -39,7 +39,7 @@ from fog_learning.compression.messages import Delivery
 from fog_learning.core.evaluation_sums import rated_numbers
 from fog_learning.core.ledger import Ledger
 from fog_learning.job.aggregation import Aggregation
-from fog_learning.job.asynchrony import Asynchrony
+from fog_learning.job.sections import Asynchrony
 from fog_learning.protocols.buffered.evaluation import ServerEvaluations
 from fog_learning.protocols.buffered.messages import (
     MOST_BASES,

@@ -12,7 +12,7 @@ from msgspec import Struct, field
 
 from fog_common.runtime.machine import Cast, Command, Numbers, Ref, Send, Waiting
 from fog_common.runtime.personalised_models import GRACE_S
-from fog_learning.protocols.evaluator.messages import ModelRated, RateModel, Ticket
+from fog_learning.protocols.evaluator.remote import ModelRated, RateModel, Ticket
 
 
 class Request(Struct):

@@ -11,12 +11,36 @@ from typing import Any, Final, TypeVar, cast
 
 from msgspec import Struct, field
 
-from fog_common.runtime.machine import Command, Delivered, Event, Joined, Left, Numbers, Peer, Ran, Rewound, Run, Send, Started, Waiting, WakeAt
+from fog_common.runtime.machine import Command, Delivered, Event, Joined, Left, Numbers, Peer, Ran, Ref, Rewound, Run, Send, Started, Waiting, WakeAt
 from fog_common.wire.text import printable
+from fog_common.wire.types import Round, Text, Whole
 from fog_learning.core.evaluation_sums import believed
 from fog_learning.core.ledger import Ledger
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.evaluator.messages import EVALUATOR, ModelRated, RateModel
+
+EVALUATOR: Final = "rater"
+"""Role of the task that rates the model in place of the root."""
+
+Ticket = tuple[Whole, Whole]
+"""(view in which the root's instance was placed, number of the request): a round that is closed again has other weights, and another ticket."""
+
+
+class RateModel(Struct, frozen=True, tag="RateModel"):
+    """Root -> rater: rate these weights; blocks that they lack come from `own`. A request that comes twice is answered twice."""
+
+    ticket: Ticket
+    round: Round
+    weights: Ref
+    own: Ref | None = None
+
+
+class ModelRated(Struct, frozen=True, tag="ModelRated"):
+    """Rater -> root. part: as in `rounds.rating`; why: the reason if there is none. Only the answer to the oldest open request counts."""
+
+    ticket: Ticket
+    part: Numbers = field(default_factory=dict)
+    why: Text = ""
+
 
 MOST_OPEN: Final = 8
 """Models that wait for their rating; each takes memory and a place in the root's Save."""

@@ -8,7 +8,7 @@ from typing import Final
 from fog_common.runtime.machine import Numbers
 from fog_learning.core.evaluation_sums import credible, federated_numbers
 from fog_learning.core.source_contributions import MOST
-from fog_learning.job.adaptation import Adaptation
+from fog_learning.job.sections import Adaptation
 
 ADAPTED: Final = "adapted/"
 """`adapted/STEPS` in a node's rating, `adapted/STEPS/SLOT` in a round: the most important metric on the slot's held-out rows after so many steps."""

@@ -7,14 +7,13 @@ from typing import Final
 from msgspec import Struct
 
 from fog_learning.compression.descriptor import CODING_COPIES, link_bytes
-from fog_learning.core.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, evaluation, role_bytes, value_bytes
-from fog_learning.core.costs.steps import expected_steps
+from fog_learning.core.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, evaluation, expected_steps, role_bytes, value_bytes
 from fog_learning.core.op import CODE_FLOPS, combined
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 from fog_learning.models.layers import Flatten, Linear, Relu
-from fog_learning.protocols.evaluator.messages import EVALUATOR
+from fog_learning.protocols.evaluator.remote import EVALUATOR
 from fog_learning.protocols.star.traffic import shared_values
 from fog_learning.protocols.star.trainer import UNDONE
 

@@ -51,9 +51,8 @@ from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.evaluator import descriptor as rater
-from fog_learning.protocols.evaluator.messages import EVALUATOR
-from fog_learning.protocols.evaluator.remote import RemoteEvaluation
-from fog_learning.protocols.evaluator.task import Evaluator
+from fog_learning.protocols.evaluator.descriptor import Evaluator
+from fog_learning.protocols.evaluator.remote import EVALUATOR, RemoteEvaluation
 from fog_learning.protocols.rounds.closing import Closing
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest
 from fog_learning.protocols.rounds.sampling import ClientSampler

@@ -41,10 +41,9 @@ from fog_learning.compression.messages import Delivery, Stamp
 from fog_learning.core.evaluation_sums import federated_numbers, rated_numbers, weighted_mean
 from fog_learning.core.ledger import Ledger
 from fog_learning.core.round_settings import StarSettings
-from fog_learning.job.adaptation import Adaptation
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.scheme import Scheme
-from fog_learning.job.sections import Stragglers
+from fog_learning.job.sections import Adaptation, Stragglers
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
 from fog_learning.protocols.rounds.adapting import adapted_numbers
 from fog_learning.protocols.rounds.closing import Closing, stale_weight

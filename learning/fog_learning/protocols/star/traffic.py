@@ -8,8 +8,8 @@ from msgspec import Struct
 
 from fog_common.runtime.machine import RoundRecord
 from fog_learning.compression.descriptor import link_bytes
+from fog_learning.core.costs.demands import expected_steps
 from fog_learning.core.costs.demands import value_bytes as job_value_bytes
-from fog_learning.core.costs.steps import expected_steps
 from fog_learning.core.costs.traffic import Count, Traffic
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.blocks import shared_blocks

@@ -35,7 +35,7 @@ from fog_learning.compression.held import first
 from fog_learning.compression.messages import CHANGES
 from fog_learning.core.evaluation_sums import first_metric
 from fog_learning.core.round_settings import StarSettings
-from fog_learning.job.adaptation import Adaptation
+from fog_learning.job.sections import Adaptation
 from fog_learning.protocols.offload.sharing.sharer import SampleSharer
 from fog_learning.protocols.rounds.adapting import adapted_name
 from fog_learning.protocols.rounds.first_weights import gives_first_weights

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fog_learning.data.arrivals import arrival_counts, arriving_rows
-from fog_learning.job.arrivals import Arrivals
+from fog_learning.job.sections import Arrivals
 
 
 @pytest.mark.parametrize("rate", ["steady", "uniform", "poisson"])

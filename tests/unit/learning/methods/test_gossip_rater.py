@@ -8,8 +8,7 @@ from fog_learning.core.ledger import Ledger
 from fog_learning.job.sections import Evaluation
 from fog_learning.methods.gossip.messages import Report, Told
 from fog_learning.methods.gossip.observer import Observer
-from fog_learning.protocols.evaluator.messages import EVALUATOR, ModelRated
-from fog_learning.protocols.evaluator.remote import RemoteEvaluation
+from fog_learning.protocols.evaluator.remote import EVALUATOR, ModelRated, RemoteEvaluation
 
 ROSTER = (Peer("peer-0", "peer", 0, "a", "s", "edge", 1, 1), Peer(EVALUATOR, EVALUATOR, -1, "a", "s", "edge", 1, 1))
 

@@ -35,7 +35,7 @@ from fog_learning.core.registry import resolve_method
 from fog_learning.methods.gossip.collection import WINDOW
 from fog_learning.methods.gossip.messages import AskModel, Here, Report, Told
 from fog_learning.methods.gossip.observer import Observer
-from fog_learning.protocols.evaluator.messages import ModelRated
+from fog_learning.protocols.evaluator.remote import ModelRated
 from fog_learning.protocols.rounds.origin import of_parts, parts_of
 from fog_sim.campaign.last_models import flat, scores
 from fog_sim.campaign.vectors import VectorBook

@@ -17,8 +17,7 @@ from fog_common.wire.consent import Circle, RowTerms, Sharer
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import resolve_method
 from fog_learning.core.torch_weights import Weights
-from fog_learning.job.sections import Data, Evaluation, JobFile, Partition, Privacy, Train
-from fog_learning.job.shared import SharedData
+from fog_learning.job.sections import Data, Evaluation, JobFile, Partition, Privacy, SharedData, Train
 from fog_learning.protocols.offload.sharing.keeper import PATIENCE_S, RowKeeper
 from fog_learning.protocols.offload.sharing.messages import GivenRows, SharedSet, slots_of_set
 from fog_learning.protocols.offload.sharing.ops import check_samples, sample_rows, share_rows
