@@ -6,13 +6,15 @@ from collections.abc import Sequence
 from typing import Any
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import Handle, Ref, Run
+from fog_common.runtime.machine import Handle, Peer, Ref, Run
 from fog_learning.core.backend import Backend
 from fog_learning.core.registry import plan_of
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.buffered.messages import Base, TurnUpdate
 from fog_learning.protocols.buffered.server import SlotUpdate, advance, strategy_step
+from fog_learning.protocols.buffered.trainer import BufferTrainer
+from fog_learning.protocols.star.trainer import AVERAGING
 from fog_learning.strategies.commands import ServerStrategy
 
 
@@ -20,17 +22,20 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
     """The weights after these rounds. orders: RoundRecord.order of round 1, 2 …; backend: one that has the rows of all slots.
 
     The bits are the job's if each training gives the same bits here as on its node: the same torch, kind of processor and number of threads.
-    ConfigError for a tree, for a job that compresses, and for a Learner whose state holds a training that no round has counted.
+    ConfigError for a tree, for a job that compresses, and for a Learner's state or a head that holds a training which no round has counted.
     """
     if job.compression is not None:
         raise ConfigError("compression: the model of this job also follows from the nodes' residuals, which the history does not keep")
-    plan = plan_of(job)[1]
+    method, plan = plan_of(job)
     if not isinstance(plan, StarSettings):
         raise ConfigError("method: the history of a tree does not record what happened inside its clusters, so only a star can be replayed")
     assert job.rounds is not None
+    trainer = method.build(job, plan, Peer("trainer", "trainer", 0, "", "", ""))
+    assert isinstance(trainer, BufferTrainer)
+    ops, stateful = trainer.ops or AVERAGING, bool(job.learner or plan.layers)  # the shared model of ditto does not depend on the nodes' own
     needed_until = {base: version for version, order in enumerate(orders) for _, _, base in order}
-    models = {0: backend.run("init", "", {}, {})[0]["weights"]}
-    states: dict[int, tuple[int, Any]] = {}  # slot -> (its last turn, a Learner's state after it)
+    models = {0: backend.run("init", "", {}, ops.numbers)[0]["weights"]}
+    states: dict[int, tuple[int, Any]] = {}  # slot -> (its last turn, its state after it)
     strategy = ServerStrategy.of(job, plan)
     values: dict[Ref, Any] = {}
 
@@ -42,11 +47,11 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
     for version, order in enumerate(orders):
         values[Handle("weights")], arrivals = models[version], list[SlotUpdate]()
         for slot, turn, base in order:
-            numbers = {"slot": slot, "round": turn, "steps": plan.local_steps, "prox_mu": plan.prox_mu}
+            numbers = {**ops.numbers, "slot": slot, "round": turn, "steps": plan.local_steps, "prox_mu": plan.prox_mu}
             last, state = states.get(slot, (0, None))
-            trained, measured = backend.run("train", "", {"weights": models[base], **({} if state is None else {"own": state})}, numbers)
-            if turn != last + 1 and (state is not None or "own" in trained):
-                raise ConfigError(f"turn {last + 1} of slot {slot} was refused, so the history does not record what it added to the Learner's state")
+            trained, measured = backend.run(ops.train, "", {"weights": models[base], **({} if state is None else {"own": state})}, numbers)
+            if stateful and turn != last + 1 and (state is not None or "own" in trained):
+                raise ConfigError(f"turn {last + 1} of slot {slot} was refused, so the history does not record what it added to the node's state")
             states[slot] = turn, trained.get("own")
             change = Handle(f"change{len(arrivals)}")
             values[change] = backend.run("difference", "", {"trained": trained["weights"], "base": models[base]}, {})[0]["change"]

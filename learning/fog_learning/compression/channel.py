@@ -335,7 +335,7 @@ class PlainClientChannel:
         """Return the update that was made for this round and model already. A second one would take its values from the residual twice."""
         return None
 
-    def fetch(self, model: Model, tag: Tag) -> Ref | Run | None:
+    def fetch(self, model: Model, tag: Tag, layers: str = "") -> Ref | Run | None:
         """Return the weights of a call, or the next op towards them, after which `fetch` is called again. None: the server must be asked."""
         return None if isinstance(model, Delivery) else model
 
@@ -404,10 +404,10 @@ class CompressedClientChannel(Struct):
     def repeat(self, number: int, model: Model) -> SentUpdate | None:
         return self.residual.find(number, _digest(model))
 
-    def fetch(self, model: Model, tag: Tag) -> Ref | Run | None:
+    def fetch(self, model: Model, tag: Tag, layers: str = "") -> Ref | Run | None:
         if (held := self.follower.holds(_digest(model))) is not None:
             return held.weights
-        return self.follower.follow(_digest(model), tag) or (None if self.started else first(tag))
+        return self.follower.follow(_digest(model), tag) or (None if self.started else first(tag, layers))
 
     def fetched(self, event: Ran) -> None:
         """Take the end of an op of `fetch`, or of `held.first`."""

@@ -10,20 +10,22 @@ from msgspec.structs import replace
 from fog_common.config import Document
 from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of, plan_of
+from fog_learning.core.round_settings import OptimizerSettings
 from fog_learning.job.checks import unread_keys
 from fog_learning.job.idle import Idle, idle_warnings
 from fog_learning.job.sections import JobFile, Topology, Where, job_spec
 
 
 def warnings_in(document: Document, job: JobFile, flat: bool = False) -> list[str]:
-    """A line with file, line and key for each key of the document that has no effect, in the file's order.
+    """A line with file, line and key for each key of the document that has no effect or is likely to harm the model, in the file's order.
 
     job: as read from the document. flat: it is known to run on nodes of one tier and one site.
     """
     written = document.root
     if written.keys() >= job_spec(job).keys():  # a stored job has all defaults, which nobody has asked for
         written = {"method": job.method, "model": job.model}
-    found = [(tuple(key.split(".")), text) for key, text in idle_warnings(_idle_keys(_as_star(job) if flat else job), written).items()]
+    warnings = idle_warnings(_idle_keys(_as_star(job) if flat else job), written) | _overshooting(job)
+    found = [(tuple(key.split(".")), text) for key, text in warnings.items()]
     return [str(document.error(path, text)) for path, text in sorted(found, key=lambda each: document.line(each[0]) or 0)]
 
 
@@ -40,6 +42,19 @@ def warnings_of_tasks(job: JobFile, roles: Collection[str]) -> list[str]:
 def has_keys_for_heads(job: JobFile) -> bool:
     """Whether the fleet decides if some keys have an effect, so that `warnings_of_tasks` may name them."""
     return bool(warnings_of_tasks(job, {method_of(job).root}))
+
+
+def _overshooting(job: JobFile) -> dict[str, str]:
+    """Dotted key -> warning, if momentum enlarges the steps of stale updates."""
+    plan = plan_of(job)[1]
+    if job.rounds is None or not isinstance(plan, OptimizerSettings) or plan.server_optimizer != "momentum":
+        return {}
+    if (gain := round(job.rounds.server_lr * plan.server_lr / (1 - plan.beta1), 2)) <= 1:
+        return {}
+    return {
+        "method.server_optimizer": f"momentum applies each stale update {gain:g} times over, so the model may overshoot; keep method.server_lr "
+        "below 1 - beta1, e.g. beta1: 0.5 and server_lr: 0.3; see `fogctl docs async`"
+    }
 
 
 def _as_star(job: JobFile) -> JobFile:

@@ -22,6 +22,7 @@ from fog_learning.job.checks import refuse_idle
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import Count, JobFile, NotNegative
 from fog_learning.models import ModelSpec
+from fog_learning.protocols.buffered.descriptor import with_asynchronous
 from fog_learning.protocols.star import descriptor as star
 from fog_learning.protocols.star import personal
 from fog_learning.protocols.star.demands import demands as star_demands
@@ -81,7 +82,7 @@ def own(plan: Struct) -> OwnKind:
     return "held"
 
 
-METHOD = replace(
+SYNCHRONOUS = replace(
     personal.PERSONAL,
     name="ditto",
     title="Ditto: personalised models, regularised towards a shared one",
@@ -97,3 +98,4 @@ METHOD = replace(
     strategies=True,
     refuses={"learner": "adds a pull towards the shared model to each gradient of a second model, and a Learner does not show its gradients"},
 )
+METHOD = with_asynchronous(SYNCHRONOUS, TRAIN, EVALUATE)

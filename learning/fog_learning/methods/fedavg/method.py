@@ -11,7 +11,7 @@ from fog_learning.compression.descriptor import checked_auto
 from fog_learning.core.method import LOSS, RATING, Method, Role
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.buffered.descriptor import asynchronous
+from fog_learning.protocols.buffered.descriptor import with_asynchronous
 from fog_learning.protocols.evaluator import descriptor as rater
 from fog_learning.protocols.offload.sharing import descriptor as sharing
 from fog_learning.protocols.offload.sharing.keeper import RowKeeper
@@ -37,11 +37,7 @@ def check(job: JobFile, plan: Struct) -> None:
     sharing.check_sharing(job)
 
 
-def variant(job: JobFile) -> Method | None:
-    return None if job.rounds is None else ASYNCHRONOUS
-
-
-METHOD = Method(
+SYNCHRONOUS = Method(
     name="fedavg",
     title="Federated averaging (FedSGD, FedProx, FedOpt)",
     source="McMahan et al. 2017, Algorithm 1",
@@ -67,6 +63,5 @@ METHOD = Method(
     learners=True,
     strategies=True,
     summed="train",
-    variant=variant,
 )
-ASYNCHRONOUS = asynchronous(METHOD)
+METHOD = with_asynchronous(SYNCHRONOUS)

@@ -14,6 +14,7 @@ from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.blocks import BUT, shared_blocks
 from fog_learning.job.sections import BlockName, JobFile
 from fog_learning.models import is_own
+from fog_learning.protocols.buffered.descriptor import with_asynchronous
 from fog_learning.protocols.star import descriptor as star
 from fog_learning.protocols.star import personal
 
@@ -43,7 +44,7 @@ def preflight(model: ModelFacts, plan: Struct) -> list[str]:
     return [f"method.head is the whole model {model.name} ({', '.join(model.weighted)}), so nodes would share nothing; choose a deeper model"]
 
 
-METHOD = replace(
+SYNCHRONOUS = replace(
     personal.PERSONAL,
     name="fedper",
     title="FedPer: a shared base, and a head for each node",
@@ -57,3 +58,4 @@ METHOD = replace(
     strategies=True,
     refuses={"learner": "divides a model by its blocks, whereas a Learner does that itself under fedavg, by keeping its head in round.state"},
 )
+METHOD = with_asynchronous(SYNCHRONOUS)

@@ -21,6 +21,7 @@ from fog_learning.job.checks import refuse_idle
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile, Positive
 from fog_learning.models import ModelSpec
+from fog_learning.protocols.buffered.descriptor import with_asynchronous
 from fog_learning.protocols.star import descriptor as star
 from fog_learning.protocols.star import personal
 from fog_learning.protocols.star.demands import demands as star_demands
@@ -82,7 +83,7 @@ def own(plan: Struct) -> OwnKind:
     return "derived"
 
 
-METHOD = replace(
+SYNCHRONOUS = replace(
     personal.PERSONAL,
     name="per_fedavg",
     title="Per-FedAvg: a shared model that each node adapts in one step",
@@ -98,3 +99,4 @@ METHOD = replace(
     strategies=True,
     refuses={"learner": "takes each gradient at weights that another gradient has moved, and a Learner does not show its gradients"},
 )
+METHOD = with_asynchronous(SYNCHRONOUS, TRAIN, *rows("adapt"))

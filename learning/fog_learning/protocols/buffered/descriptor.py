@@ -16,11 +16,14 @@ A server optimiser or the job's strategy takes the result of `advance` as the ro
 | difference | trained, base          |                                               | change           |               |
 | advance    | weights, add0, add1 …  | rule, byzantine, clip, updates, n0, factor0 … | weights, add0? … | bytes, median |
 
-The other ops are those of fog_learning.protocols.star.descriptor; `train` gets the turn as its round.
+The other ops are those of fog_learning.protocols.star.descriptor; `train` gets the turn as its round. A trainer runs the `TrainerOps`
+of the method's synchronous one, so a personalised state grows turn by turn on its node.
 With compression `code_update` takes the place of `difference`, and `expand_update` that of `vet` (fog_learning.compression.channel).
 """
 
 from __future__ import annotations
+
+from functools import partial
 
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
@@ -30,6 +33,7 @@ from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
 from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
 from fog_learning.core.method import Method, Role, ledger_of
+from fog_learning.core.op import Op
 from fog_learning.core.op_table import rows
 from fog_learning.core.round_settings import OptimizerSettings, StarSettings
 from fog_learning.job.checks import refuse_idle
@@ -55,10 +59,17 @@ from fog_learning.protocols.evaluator.remote import EVALUATOR, RemoteEvaluation
 from fog_learning.protocols.rounds import first_weights
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.strikes import Strikes
+from fog_learning.protocols.star.trainer import AVERAGING, UNDONE, Trainer
 from fog_learning.strategies.commands import ServerStrategy, check_strategy
 
 
-def asynchronous(method: Method) -> Method:
+def with_asynchronous(method: Method, *ops: Op) -> Method:
+    """Return the descriptor of a star that also takes the section `rounds`. ops: those that the method adds to the star's."""
+    variant = asynchronous(method, *rows("evaluate_adapted"), *ops)
+    return replace(method, variant=lambda job: None if job.rounds is None else variant)
+
+
+def asynchronous(method: Method, *ops: Op) -> Method:
     """The descriptor of a star for its jobs with the section `rounds`."""
     return replace(
         method,
@@ -79,28 +90,34 @@ def asynchronous(method: Method) -> Method:
             EvaluationCall,
             EvaluationAnswer,
         ),
-        ops=(*rows("init", "train", "evaluate", "evaluate_local", "difference", "vet", "advance", "server_opt", "aggregate"), *compression.OPS),
+        ops=(*rows("init", "train", "evaluate", "evaluate_local", "difference", "vet", "advance", "server_opt", "aggregate"), *compression.OPS, *ops),
         summed="",
-        build=build,
-        check=check,
-        demands=costs.demands,
+        build=partial(build, method),
+        check=partial(check, method),
+        demands=partial(costs.demands, method),
         traffic=costs.traffic,
     )
 
 
-def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
+def build(synchronous: Method, job: JobFile, plan: Struct, peer: Peer) -> Machine:
     assert isinstance(plan, StarSettings)
     if peer.role == EVALUATOR:
         return Evaluator()
+    layers = ",".join(plan.layers)
     if peer.role == SERVER:
-        return server(job, plan, peer)
+        return replace(server(job, plan, peer), layers=layers or UNSET)
+    star = synchronous.build(job, plan, peer)
+    assert isinstance(star, Trainer)
+    given = star.ops or AVERAGING
+    ops = replace(given, numbers={"layers": layers, **given.numbers}) if layers else star.ops
     return BufferTrainer(
         peer.slot,
         plan.local_steps,
         plan.prox_mu,
         CompressedClientChannel.of(job, peer.slot),
-        state=LearnerState.of(job),
-        evaluations=TrainerEvaluations.of(job, peer.slot),
+        state=LearnerState(UNDONE) if star.keeps else LearnerState.of(job),
+        evaluations=TrainerEvaluations.of(job, peer.slot, ops),
+        ops=ops,
     )
 
 
@@ -123,10 +140,11 @@ def server(job: JobFile, plan: Struct, peer: Peer) -> BufferServer:
     )
 
 
-def check(job: JobFile, plan: Struct) -> None:
+def check(synchronous: Method, job: JobFile, plan: Struct) -> None:
     """ConfigError for keys that asynchronous rounds cannot honour."""
-    _refuse_synchronous(job, plan)
+    _refuse_synchronous(job)
     check_buffer(job, plan)
+    synchronous.check(job, plan)
 
 
 def check_buffer(job: JobFile, plan: Struct) -> None:
@@ -141,21 +159,20 @@ def check_buffer(job: JobFile, plan: Struct) -> None:
         raise ConfigError(
             "rounds.server_lr: with buffer: 1, full steps of stale updates make the model oscillate; set server_lr: 0.5 or less, or a larger buffer"
         )
-    if nodes and size > nodes:
-        raise ConfigError(f"rounds.buffer: {size} updates of different nodes in a round, but the job has {nodes} nodes; lower it")
+    if nodes and size > nodes - job.held_out:
+        raise ConfigError(
+            f"rounds.buffer: {size} updates of different nodes in a round, but the job has {nodes - job.held_out} nodes that train; lower it"
+        )
     if size < (least := rules.least if rules.rule in ("mean", "each") or rules.clip else max(3, rules.least)):
         raise ConfigError(f"rounds.buffer: {rules.rule} compares at least {least} updates, got {size}; raise it, or set aggregation: mean")
 
 
-def _refuse_synchronous(job: JobFile, plan: Struct) -> None:
+def _refuse_synchronous(job: JobFile) -> None:
     mode = "with `rounds: {mode: async}`"
-    refuse_idle(plan, "method", ("layers",), f"{mode} blocks that stay on a node are not implemented")
     refuse_idle(job.stragglers, "stragglers", ("late", "mad_factor", "grace_s"), f"{mode} rounds.buffer and rounds.max_staleness decide this")
     refuse_idle(job.data, "data", ("shared",), f"{mode} sharing rows is not implemented")
     if job.train.lr_schedule is not None:
         raise ConfigError("train.schedule: in asynchronous rounds a node counts how often it has trained, not the rounds of the job; remove the key")
-    if job.adaptation is not None:
-        raise ConfigError(f"adaptation: {mode} adapting the final model is not implemented; remove one of the two sections")
     if job.participation is not None and job.participation.rule.weighs:
         raise ConfigError(
             f"participation.by: {job.participation.by} divides each update by its node's chance to be in the round, and {mode} that chance "

@@ -222,6 +222,8 @@ class BufferServer(Machine):
     sampler: TurnSampler | UnsetType = UNSET
     evaluations: ServerEvaluations | UnsetType = UNSET
     strategy: ServerStrategy | UnsetType = UNSET
+    layers: str | UnsetType = UNSET
+    """The blocks that are averaged, as the ops take them; UNSET: all."""
 
     @property
     def channel(self) -> ServerChannel:
@@ -241,7 +243,7 @@ class BufferServer(Machine):
         match event:
             case Started(roster):
                 self._meet(roster)
-                return [self.channel.first(("init",))]
+                return [self.channel.first(("init",), self.layers or "")]
             case Rewound(label, roster):  # invitations and updates since the checkpoint may be lost
                 self._meet(roster)
                 return [
@@ -302,7 +304,7 @@ class BufferServer(Machine):
             return None if self.remote is None else self.remote.waiting(self.ledger)
         have, training = len(self.buffer) + len(self.unchecked), self.turns.training
         if not have and not training:
-            return Waiting("trainers", 0, 1, (), self.opened_at)
+            return Waiting("trainers that are not held out" if self._held_out else "trainers", 0, 1, (), self.opened_at)
         possible = have + len(training) + len(self._idle)
         need = min(self.settings.buffer, possible)
         named = possible == need or now >= self.opened_at + PATIENCE_S
@@ -319,12 +321,15 @@ class BufferServer(Machine):
         """With compression: without the models, which the channel rebuilds (ADR 40). The job's last weights stay."""
         if not self.compressed or not self._is_open:
             return None
-        evaluations, strategy = self.evaluations and ServerEvaluations(), self.strategy and self.strategy.for_small_replica()
+        evaluations, strategy = (
+            self.evaluations and ServerEvaluations(adaptation=self.evaluations.adaptation),
+            self.strategy and self.strategy.for_small_replica(),
+        )
         return replace(self, weights=None, compressed=self.compressed.copied(), evaluations=evaluations, strategy=strategy)
 
     def _rebuild(self) -> list[Command]:
         """The op that makes the weights which a replica lacks; [] for any other checkpoint."""
-        self.weights, ops = self.channel.rebuild(self.weights)
+        self.weights, ops = self.channel.rebuild(self.weights, self.layers or "")
         return ops
 
     def _restore(self, label: int) -> list[Command]:
@@ -337,7 +342,7 @@ class BufferServer(Machine):
         return [*rebuilding, *(() if self.remote or self.evaluations else self._evaluate(label, self.opened_at))]
 
     def note(self) -> str:
-        live, size = len(self.turns.live), self.settings.buffer
+        live, size = len(self._trainers), self.settings.buffer
         parts = (
             self.conduct.note(),
             0 < live < size and f"rounds close with {live} of {size} updates, since no more nodes take part",
@@ -380,7 +385,9 @@ class BufferServer(Machine):
 
     def _invite(self, slots: Iterable[int]) -> list[Command]:
         """Call those of these slots that have no update here. With sampling only those that were drawn; the others may be drawn again."""
-        free = [slot for slot in slots if slot in self.turns.live and slot not in self.buffer and slot not in self.unchecked]
+        free = [
+            slot for slot in slots if slot >= self._held_out and slot in self.turns.live and slot not in self.buffer and slot not in self.unchecked
+        ]
         if not self.sampler:
             return self._call(free)
         for slot in free:
@@ -391,13 +398,22 @@ class BufferServer(Machine):
         """Give the free places to idle slots. Once the round has its updates, they wait for its model."""
         if not self.sampler or not self._can_call or self.taken or len(self.buffer) + len(self.unchecked) >= self.settings.buffer:
             return []
-        return self._call(self.sampler.draw(self._idle, len(self.turns.training), len(self.turns.live), now))
+        return self._call(self.sampler.draw(self._idle, len(self.turns.training), len(self._trainers), now))
+
+    @property
+    def _held_out(self) -> int:
+        return self.evaluations.held_out if self.evaluations else 0
+
+    @property
+    def _trainers(self) -> set[int]:
+        """Live slots that are not held out."""
+        return {slot for slot in self.turns.live if slot >= self._held_out}
 
     @property
     def _idle(self) -> list[int]:
         """Live slots that wait to be drawn."""
         busy = (self.turns.training, self.turns.troubled, self.buffer, self.unchecked)
-        return list(set(self.turns.live).difference(*busy)) if self.sampler else []
+        return list(self._trainers.difference(*busy)) if self.sampler else []
 
     @property
     def _can_call(self) -> bool:
@@ -512,7 +528,7 @@ class BufferServer(Machine):
 
     def _record(self, arrivals: list[SlotUpdate], now: float) -> RoundRecord:
         """The record of the round that closes with these updates."""
-        later = Slots.of(*self.turns.on_time(self._oldest), *list(self.buffer)[self.taken :], *self.unchecked, *self._idle)
+        later = Slots.of(*self.turns.on_time(self._oldest), *list(self.buffer)[self.taken :], *self.unchecked, *self._idle, *range(self._held_out))
         record = record_of(self.base.version, arrivals, later, now, bool(self.learner))
         return replace(record, numbers=record.numbers | self.channel.numbers)
 
@@ -557,7 +573,7 @@ class BufferServer(Machine):
         if not self.evaluations:
             return [Run("evaluate", {"weights": self._model}, ("rated", number), {"round": number})]
         model = self.compressed.main.since(self.evaluations.digest) if self.compressed else Delivery(0, whole=self._model)
-        return self.evaluations.begin(EvaluationCall(self.base, model), self._model, self._evaluators.values(), now)
+        return self.evaluations.begin(EvaluationCall(self.base, model), self._model, self._evaluators, now, number >= self.ledger.rounds)
 
     def _ask_again(self, slots: Iterable[int]) -> list[Command]:
         return self.evaluations.ask_again(self.turns.tasks(slots)) if self.evaluations else []

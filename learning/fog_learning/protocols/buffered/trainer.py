@@ -29,14 +29,15 @@ from fog_common.runtime.machine import (
 from fog_learning.compression.channel import PLAIN_CLIENT, ClientChannel, CompressedClientChannel, Model
 from fog_learning.compression.messages import Delivery
 from fog_learning.protocols.buffered.evaluation import TrainerEvaluations
-from fog_learning.protocols.buffered.messages import SERVER, Base, CodedTurnCall, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
+from fog_learning.protocols.buffered.messages import SERVER, Base, CodedTurnCall, EvaluationCall, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
 from fog_learning.protocols.rounds.first_weights import gives_first_weights
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.train_metrics import measure_loss, train_metrics
+from fog_learning.protocols.star.trainer import AVERAGING, TrainerOps
 
 
 class BufferTrainer(Machine):
-    """Without compression and a Learner's state it makes no checkpoint: a call is all that it takes to make an update again."""
+    """Without compression and a state of its own it makes no checkpoint: a call is all that it takes to make an update again."""
 
     slot: int
     steps: int
@@ -58,6 +59,7 @@ class BufferTrainer(Machine):
     """The finished update of `turn`, for a server that asks again."""
     since: float = 0.0
     state: LearnerState | UnsetType = UNSET
+    """A Learner's state, or the personalised one if `ops` keeps it."""
     saves: int | UnsetType = UNSET
     """Checkpoints so far."""
     evaluations: TrainerEvaluations | UnsetType = UNSET
@@ -65,6 +67,8 @@ class BufferTrainer(Machine):
     """With compression: names the model of the turn."""
     made: list[TurnUpdate] | UnsetType = UNSET
     """With compression: the updates that the residual remembers. A second one for a turn would take its values from the residual twice."""
+    ops: TrainerOps | UnsetType = UNSET
+    """UNSET: those of federated averaging. `layers` is one of their numbers."""
 
     @property
     def channel(self) -> ClientChannel:
@@ -86,6 +90,8 @@ class BufferTrainer(Machine):
             case Delivered(sender, TurnCall() | CodedTurnCall() as call) if sender == SERVER and (call.turn, call.bases[-1].version) >= self.newest:
                 self.newest = (call.turn, call.bases[-1].version)
                 return self._called(call)
+            case Delivered(sender, EvaluationCall(base)) if sender == SERVER and self.evaluations and base.version == self.evaluations.last:
+                return self._abandon()  # no round is left for the update, and the result is to have the state that is evaluated
             case Ran((what, *_)) if event.tag == self.running:
                 self.running, self.since = (), now
                 if what == "fetched" and self.compressed and self.wanted:
@@ -105,6 +111,13 @@ class BufferTrainer(Machine):
     def progress(self) -> int:
         return self.base.version + 1 if self.turn else 0
 
+    def own_model(self, shared: Ref | None) -> Ref | Run | None:
+        return self.ops.own_model(shared, self.state.newest if self.state else None, self._numbers) if self.ops else None
+
+    @property
+    def _numbers(self) -> OpNumbers:
+        return {"slot": self.slot, **(self.ops or AVERAGING).numbers}
+
     def _meet(self, peer: Peer) -> None:
         if peer.role == SERVER and (instance := (peer.node, peer.since, peer.incarnation)) != self.server:
             self.server, self.newest = instance, (0, 0)  # a new instance may have fallen back
@@ -117,14 +130,19 @@ class BufferTrainer(Machine):
         )
         if made is None and self.weights is not None and call.turn == self.turn and self.base in call.bases:
             return []
-        obsolete: list[Command] = [Cancel(self.running)] if self.running else []
-        if self.state:
-            self.state.drop()
-        self.turn, self.base, self.update, self.running, self.weights = call.turn, made.base if made else call.bases[-1], made, (), None
+        obsolete = self._abandon()
+        self.turn, self.base, self.update = call.turn, made.base if made else call.bases[-1], made
         if made is not None:
             return [*obsolete, Send(SERVER, made, latest=True)]
         self.wanted = Delivery(call.model.digest) if isinstance(call, CodedTurnCall) else UNSET
         return [*obsolete, self._fetch(call.model)]
+
+    def _abandon(self) -> list[Command]:
+        """Give up the running turn, which then leaves no trace in the state."""
+        tag, self.running, self.weights = self.running, (), None
+        if self.state:
+            self.state.drop()
+        return [Cancel(tag)] if tag else []
 
     def _tag(self, what: str) -> Tag:
         return what, self.turn, self.base.branch
@@ -135,7 +153,7 @@ class BufferTrainer(Machine):
 
     def _fetch(self, model: Model) -> Command:
         """Take the next step towards the model of the turn, or begin to train from it."""
-        way = self.channel.fetch(model, self._tag("fetched"))
+        way = self.channel.fetch(model, self._tag("fetched"), str(self._numbers.get("layers", "")))
         if way is None:
             return Send(SERVER, TurnBehind(self.turn), latest=True)
         if isinstance(way, Run):
@@ -144,8 +162,9 @@ class BufferTrainer(Machine):
         return self._run(self.channel.skip(self.turn, model, self._tag("encoded")) or self._train(way))
 
     def _train(self, weights: Ref) -> Run:
-        numbers: OpNumbers = {"slot": self.slot, "round": self.turn, "steps": self.steps, "prox_mu": self.prox_mu}
-        return Run("train", {"weights": weights, **(self.state.begin(self.turn) if self.state else {})}, self._tag("trained"), numbers)
+        numbers: OpNumbers = {**self._numbers, "round": self.turn, "steps": self.steps, "prox_mu": self.prox_mu}
+        inputs = {"weights": weights, **(self.state.begin(self.turn) if self.state else {})}
+        return Run((self.ops or AVERAGING).train, inputs, self._tag("trained"), numbers)
 
     def _trained(self, event: Ran) -> Run:
         """Return the op that makes the update: the change of the weights, coded or not."""
@@ -167,7 +186,7 @@ class BufferTrainer(Machine):
         return [*self._save(), Send(SERVER, update, latest=True), *measure_loss(self.measured)]
 
     def _save(self) -> list[Command]:
-        """The residual and a Learner's state are durable before the update leaves."""
+        """The residual and the state are durable before the update leaves."""
         was_used = bool(self.state and self.state.is_used)
         if self.state:
             self.state.commit()

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from fog_common.runtime.machine import Numbers
+from msgspec import UNSET, UnsetType
+
+from fog_common.runtime.machine import Command, Numbers, OpNumbers, Ref, Run, Tag
 from fog_learning.core.evaluation_sums import credible, federated_numbers
 from fog_learning.core.source_contributions import MOST
 from fog_learning.job.sections import Adaptation
@@ -16,6 +18,14 @@ ADAPTED: Final = "adapted/"
 
 def adapted_name(steps: int, slot: int | None = None) -> str:
     return f"{ADAPTED}{steps}" if slot is None else f"{ADAPTED}{steps}/{slot}"
+
+
+def adapting(section: Adaptation | UnsetType, inputs: dict[str, Ref], tag: Tag, numbers: OpNumbers) -> list[Command]:
+    """Return a trainer's ops, one for each number of steps. That number ends the op's tag."""
+    if section is UNSET:
+        return []
+    numbers = numbers if section.lr is None else {**numbers, "adapt_lr": section.lr}
+    return [Run("evaluate_adapted", inputs, (*tag, steps), {**numbers, "adapt_steps": steps}) for steps in section.steps]
 
 
 def adapted_numbers(section: Adaptation, ratings: Mapping[int, Numbers]) -> Numbers:

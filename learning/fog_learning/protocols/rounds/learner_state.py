@@ -1,4 +1,5 @@
 """A Learner's `round.state` at a trainer of asynchronous rounds, of a tree or of gossip (the star has fog_learning.protocols.star.trainer). Pure.
+Asynchronous rounds keep a personalised model or its blocks in the same way.
 
 The op `train` takes the state as `own`, and gives `own` unless the state is empty. A training that is repeated begins with the same state
 as the first time, and replaces itself and all later ones. So the state holds each round at most once.

@@ -37,7 +37,7 @@ from fog_learning.core.evaluation_sums import first_metric
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import Adaptation
 from fog_learning.protocols.offload.sharing.sharer import SampleSharer
-from fog_learning.protocols.rounds.adapting import adapted_name
+from fog_learning.protocols.rounds.adapting import adapted_name, adapting
 from fog_learning.protocols.rounds.first_weights import gives_first_weights
 from fog_learning.protocols.rounds.sampling import gained, reported
 from fog_learning.protocols.rounds.train_metrics import measure_loss
@@ -55,6 +55,10 @@ class TrainerOps(Struct, frozen=True):
     """The training op gives `own`, a state that stays on its node, even without `layers`."""
     derive: str = ""
     """The op that makes a node's own model of the job's result, with the numbers of the others; '': the trainer's state is that model."""
+
+    def own_model(self, shared: Ref | None, state: Ref | None, numbers: OpNumbers) -> Ref | Run | None:
+        """Answer `Machine.own_model` for a trainer with this personalised state."""
+        return Run(self.derive, {"weights": shared}, (), numbers) if self.derive and shared is not None else state
 
 
 AVERAGING: Final = TrainerOps()
@@ -171,10 +175,7 @@ class Trainer(Machine):
         return self.newest
 
     def own_model(self, shared: Ref | None) -> Ref | Run | None:
-        op = (self.ops or AVERAGING).derive
-        if op and shared is not None:
-            return Run(op, {"weights": shared}, (), self._numbers)
-        return self.grown if self.keeps else None  # a Learner's state is no model
+        return (self.ops or AVERAGING).own_model(shared, self.grown if self.keeps else None, self._numbers)  # a Learner's state is no model
 
     def own_before(self, number: int) -> Ref | None:
         """The state with which that round begins."""
@@ -219,7 +220,7 @@ class Trainer(Machine):
         self.using = self.own_before(number)
         if self.using is not None:
             weights["own"] = self.using
-        commands = [] if call.round.train else self._adapt(number, weights)
+        commands = [] if call.round.train else adapting(self.adaptation, weights, ("adapted", number), self._numbers)
         if call.round.rate or not call.round.train:
             commands.append(Run(ops.rate, weights, ("scored", number), self._numbers))
         if call.round.train:
@@ -242,12 +243,6 @@ class Trainer(Machine):
     @property
     def _numbers(self) -> OpNumbers:
         return {"slot": self.slot, "layers": ",".join(self.plan.layers), **(self.ops or AVERAGING).numbers}
-
-    def _adapt(self, number: int, weights: dict[str, Ref]) -> list[Command]:
-        if self.adaptation is UNSET:
-            return []
-        numbers = self._numbers if self.adaptation.lr is None else {**self._numbers, "adapt_lr": self.adaptation.lr}
-        return [Run("evaluate_adapted", weights, ("adapted", number, steps), {**numbers, "adapt_steps": steps}) for steps in self.adaptation.steps]
 
     def _scored(self, scores: Numbers, now: float) -> list[Command]:
         assert self.doing is not None

@@ -32,6 +32,7 @@ from support.few import few
 from support.paths import ROOT
 
 METHODS = ("ditto", "fedper", "per_fedavg", "fedavg")
+ANY_TWO = {"mode": "async", "buffer": 2}
 
 
 def spec(method: str | dict[str, Any], **sections: Any) -> dict[str, Any]:
@@ -53,8 +54,9 @@ def spec(method: str | dict[str, Any], **sections: Any) -> dict[str, Any]:
         (spec("ditto", evaluation={}, adaptation=None), "evaluation.where: with method ditto"),
         (spec("fedavg", evaluation={}), "adaptation: each node evaluates"),
         (spec("gossip"), "method gossip does not read"),
-        (spec("fedavg", rounds={"mode": "async", "buffer": 2}), "adaptation: with `rounds"),
-        (spec("fedper", rounds={"mode": "async", "buffer": 2}), "rounds: method fedper does not read"),
+        (spec("fedavg", rounds=ANY_TWO, nodes={"count": 2}), "rounds.buffer: 2 updates .* 1 nodes that train"),
+        (spec("fedper", rounds=ANY_TWO, evaluation={}, adaptation=None), "evaluation.where: with method fedper"),
+        (spec({"name": "fedavg", "layers": ["fc1"]}, rounds=ANY_TWO, evaluation={}, adaptation=None), "method.layers gives each node"),
         (spec("fedavg", nodes={"count": 1}), "adaptation.held_out: 1 of 1 nodes"),
         (spec("fedavg", nodes={"count": 3}, participation={"count": 3}), "participation.count"),
         (spec("fedavg", data={"shared": {"part": 0.1}}, privacy={"share_samples": True}), "adaptation.held_out: examples move"),
@@ -114,6 +116,28 @@ def test_the_other_sections_of_a_star_work_and_the_held_out_node_learns_from_ada
     assert newcomer.held_out and newcomer.rounds is not None and (newcomer.rounds.counted, newcomer.rounds.missed) == (0, 0)
     assert newcomer.adapted[1].rating > newcomer.adapted[0].rating
     assert all(len(slot.adapted) == 2 and slot.rating for slot in status.slots[1:])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("sections", [{"participation": {"count": 2}}, SECTIONS[0]], ids=str)
+def test_asynchronous_rounds_outlive_the_servers_node_and_the_result_has_the_evaluated_models(
+    method: str, sections: dict[str, Any], tmp_path: Path
+) -> None:
+    job = spec(method, rounds=ANY_TWO, train={"rounds": 12}, **sections)
+    world = Simulation(4, chaos.UNEQUAL, torch_backend, seed=1)
+    name = world.submit(job)
+    world.inject(Schedule([Fault(9.0, "power_loss", "cloud-1", 3.0), Fault(12.0, "kill_worker", "node-2", 3.0)]))
+    status = msgspec.convert(world.run(name, 400.0), JobStatus)
+    assert status.state == "finished" and status.wall_s > 15, status.line
+    newcomer = status.slots[0]
+    assert newcomer.rounds is not None and (newcomer.rounds.counted, newcomer.rounds.missed) == (0, 0)
+    assert newcomer.adapted[1].rating > newcomer.adapted[0].rating
+    write_result(world.coordinator.ask(FetchResult(name)), lambda digest: memoryview(world.coordinator.files.contents[digest]), tmp_path)
+    rows = TorchBackend(job_from(job), {}, 4).rows
+    for slot in status.slots[1:]:
+        model, held = fog_learning.load(tmp_path / "personal.safetensors", slot.node * (method != "fedavg")), rows.held(slot.slot)
+        assert slot.rating == pytest.approx(float((model(held.x).argmax(1) == held.y).double().mean()))
 
 
 @pytest.mark.parametrize(("method", "fleet"), few([(method, fleet) for fleet in ("FADED", "SCHEDULING") for method in METHODS], 0, 0))

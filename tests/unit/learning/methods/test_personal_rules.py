@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from random import Random
 from typing import Any
 
 import pytest
@@ -10,10 +11,12 @@ from torch import Tensor
 from torch.func import functional_call
 from torch.nn.functional import cross_entropy
 
+from fog_common.runtime.machine import Run
 from fog_learning.core.job_reader import job_from
 from fog_learning.protocols.star.trainer import Trainer
 from fog_learning.training.adaptation import adapt
 from fog_learning.training.backends.torch import TorchBackend
+from fog_sim.replay import replay
 from support.few import few
 from support.inline import Inline
 
@@ -29,7 +32,7 @@ def moved(model: Model, factor: float, way: Model) -> Model:
 class Played:
     """A job whose slot 0 is held out, and the parts of which the rules are made."""
 
-    def __init__(self, method: dict[str, Any], model: dict[str, Any] = MLP, **adaptation: Any) -> None:
+    def __init__(self, method: dict[str, Any], model: dict[str, Any] = MLP, asynchronous: bool = False, **adaptation: Any) -> None:
         spec = {
             "name": "rules",
             "method": {"local_steps": STEPS, **method},
@@ -39,12 +42,20 @@ class Played:
             "evaluation": {"where": "federated", "holdout": 0.4},
             "adaptation": {"held_out": 1, "steps": [0, 3], **adaptation},
         }
-        job = job_from(spec)
+        if asynchronous:
+            spec |= {"rounds": {"mode": "async", "buffer": 1, "server_lr": 0.7}, "train": {**spec["train"], "rounds": 6}}  # type: ignore[dict-item]
+        self.job = job = job_from(spec)
         self.backend = TorchBackend(job, {}, SLOTS, allow_models=["support.odd_modules", "support.own_models"])
         self.adapted: dict[tuple[int, int], Model] = {}
         """(slot, steps) -> the newest model that the node has adapted."""
         self.inline = Inline(job, self, SLOTS)  # type: ignore[arg-type]
         self.encode, self.decode = self.backend.encode, self.backend.decode
+        if asynchronous:
+            self.inline.order = Random(1)
+            while 3 not in self.inline.closed:
+                self.inline.turn()
+            for task in sorted(self.inline.records):
+                self.inline.come_back(task)
         self.numbers = self.inline.run().numbers
         self.module, self.first = self.backend.models.built(), dict(self.backend.models.first_weights())
 
@@ -201,6 +212,52 @@ def test_fedper_follows_its_rule(method: dict[str, Any], heads: set[str]) -> Non
         for step in range(3):
             model = moved(model, -LR, part(job.gradient(model, slot, step, "adapting"), True))
         job.assert_adapted(slot, base | own[slot], model)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("method", [{"name": "per_fedavg", "adapt_lr": 0.07}, {"name": "ditto", "pull": 0.7}, {"name": "fedper"}], ids=str)
+def test_asynchronous_rounds_follow_the_rule_through_restarts(method: dict[str, Any]) -> None:
+    job, kind = Played(method, asynchronous=True), method["name"]
+    orders = [job.inline.closed[number].order for number in range(1, 7)]
+    kept = [name for name in job.first if kind == "fedper" and name.startswith("head.")]
+
+    def turn_of(slot: int, turn: int, w: Model, own: Model) -> tuple[Model, Model]:
+        steps = range((turn - 1) * STEPS, turn * STEPS)
+        if kind == "fedper":
+            trained = job.sgd(job.first | own | w, slot, steps)
+            return trained, {name: trained[name] for name in kept}
+        if kind == "ditto":
+            own = own or w
+            for step in steps:
+                own = moved(own, -LR, moved(job.gradient(own, slot, step, "own"), 0.7, moved(own, -1, w)))
+            return job.sgd(w, slot, steps), own
+        for step in steps:
+            w = moved(w, -LR, job.gradient(moved(w, -0.07, job.gradient(w, slot, step)), slot, step, "outer"))
+        return w, {}
+
+    shared, own = [{name: tensor for name, tensor in job.first.items() if name not in kept}], {slot: Model() for slot in range(SLOTS)}
+    for version, ((slot, turn, base),) in enumerate(orders):
+        trained, own[slot] = turn_of(slot, turn, shared[base], own[slot])
+        shared.append(moved(shared[-1], 0.7 / (1 + version - base) ** 0.5, moved(trained, -1, shared[base])))
+    assert {slot for ((slot, _, _),) in orders} == set(TRAINING) and any(base < version for version, ((_, _, base),) in enumerate(orders))
+    assert_equal(job.inline.weights(), shared[-1])
+    assert_equal(replay(job.job, job.backend, orders), shared[-1])
+    assert_equal(job.adapted[0, 0], job.first | shared[-1])
+    for slot in TRAINING:
+        task = f"trainer-{slot}"
+        trainer: Any = job.inline.machines[task]
+        given = trainer.own_model(job.inline.finished.refs["weights"])  # type: ignore[union-attr]
+        if isinstance(given, Run):
+            assert kind == "per_fedavg"
+            own[slot] = moved(shared[-1], -0.07, job.gradient(shared[-1], slot, 0, "adapting"))
+            assert_equal(job.backend.run(given.op, task, {"weights": job.inline.weights()}, given.numbers)[0]["weights"], own[slot])
+        else:
+            if trainer.update.turn > sum(order[0][0] == slot for order in orders):  # its last update came too late for a round
+                own[slot] = turn_of(slot, trainer.update.turn, shared[trainer.update.base.version], own[slot])[1]
+            assert_equal(dict(job.inline._value(task, given)), own[slot])
+            assert_equal(job.adapted[slot, 0], shared[-1] | own[slot])
+        assert job.numbers[f"own/{slot}"] == pytest.approx(job.accuracy(shared[-1] | own[slot], slot))
+    assert "own/0" not in job.numbers and job.numbers["adapted/3/0"] == pytest.approx(job.accuracy(job.adapted[0, 3], 0))
 
 
 def test_fedavg_is_fine_tuned_and_its_rating_is_that_of_the_nodes_that_trained() -> None:

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 
+from fog_common.config import Document
 from fog_common.errors import ConfigError, OpError
 from fog_common.runtime.closed_rounds import PAGE, ClosedRounds
 from fog_common.runtime.delta_replicas import copy_of
@@ -18,6 +19,7 @@ from fog_common.transfer.blobs import MemoryBlobs
 from fog_coordinator.placement.cost import buffer_period, sampled_period
 from fog_learning.compression.error_feedback import Residual
 from fog_learning.core.arrays import Arrays
+from fog_learning.core.job_checks.unused_keys import warnings_in
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import plan_of
 from fog_learning.job.sections import JobFile, job_spec
@@ -40,12 +42,11 @@ def job(**sections: Any) -> JobFile:
 @pytest.mark.parametrize(
     ("sections", "text"),
     [
-        ({"method": {"name": "gossip"}}, "rounds: method gossip does not read"),
+        ({"method": {"name": "gossip"}}, "rounds: method gossip"),
         ({"rounds": {**TWO, "buffer": 1}}, "rounds.server_lr: with buffer: 1"),
         ({"rounds": 30}, "rounds: "),
         ({"nodes": {"count": 1}}, "rounds.buffer: 2 updates of different nodes"),
         ({"aggregation": "median"}, "rounds.buffer: median compares at least 3"),
-        ({"method": {"name": "fedavg", "layers": ["head"]}}, "method.layers: with `rounds"),
         ({"method": {"name": "fedavg", "server_optimizer": "momentum"}, "rounds": {**TWO, "buffer": 1}}, "rounds.server_lr: with buffer: 1"),
         ({"method": {"name": "fedavg", "server_lr": 0.5}}, "method.server_lr: .*only server_optimizer"),
         ({"stragglers": {"late": "accept"}}, "stragglers.late: with `rounds"),
@@ -58,6 +59,16 @@ def job(**sections: Any) -> JobFile:
 def test_what_does_not_work_is_refused_by_name(sections: dict[str, Any], text: str):
     with pytest.raises(ConfigError, match=text):
         job(**sections)
+
+
+@pytest.mark.parametrize(
+    ("keys", "rounds", "warned"),
+    [({}, TWO, True), ({}, None, False), ({"server_lr": 0.1}, TWO, False), ({"beta1": 0.5}, {**TWO, "server_lr": 0.5}, False)],
+)
+def test_momentum_that_enlarges_stale_updates_gets_a_warning(keys: dict[str, Any], rounds: dict[str, Any] | None, warned: bool):
+    written = {**PLAIN, "method": {"name": "fedavg", "server_optimizer": "momentum", **keys}, "rounds": rounds}
+    found = warnings_in(Document(written, ""), job_from(written))
+    assert ["method.server_optimizer: momentum applies each stale update 10 times" in line for line in found] == [True] * warned
 
 
 def test_only_a_job_with_the_section_has_it_in_its_spec():
@@ -118,9 +129,10 @@ def test_a_federated_evaluation_is_that_of_all_held_out_rows(compression: dict[s
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("compression", [None, {"up": {"ternary": 0.05}}])
-def test_the_formula_gives_the_bytes_of_a_job_that_samples_and_evaluates(compression: dict[str, Any] | None):
+@pytest.mark.parametrize("more", [{}, {"method": {"name": "fedper", "head": ["fc1"], "local_steps": 2}, "adaptation": {"held_out": 1, "steps": [0]}}])
+def test_the_formula_gives_the_bytes_of_a_job_that_samples_and_evaluates(compression: dict[str, Any] | None, more: dict[str, Any]):
     sections = {"evaluation": {"where": "federated", "every": 2}, "participation": {"count": 3}, "compression": compression}
-    spec = job(model={"name": "mlp", "hidden": [128]}, train={"rounds": 8}, **sections)
+    spec = job(model={"name": "mlp", "hidden": [128]}, train={"rounds": 8}, **sections, **more)
     backend = backend_for(spec)
     run = Inline(spec, backend, 4)
     run.run()
