@@ -70,7 +70,7 @@ from fog_sim.campaign.learners import LearnerBook
 from fog_sim.campaign.moving_rows import CodedRowBook, RowBook
 from fog_sim.campaign.oracles import JointBook, RingBook, StarBook, TreeBook, Verdict
 from fog_sim.campaign.paused import LostPause
-from fog_sim.campaign.personal import PersonalBook
+from fog_sim.campaign.personal import PersonalBook, PersonalBufferBook
 from fog_sim.campaign.sampled import unlike_the_draw
 from fog_sim.campaign.shared import SharedBook
 from fog_sim.campaign.sites import SiteBook
@@ -246,6 +246,15 @@ PERSONAL: Final = tuple(
     Scenario(name, read(JOBS / f"{name}.yaml").root, (*uniform(4), CLOUD_2), UNEQUAL, PersonalBook)
     for name in ("own-models", "own-heads", "adapting")
 )
+PERSONAL_BUFFERED: Final = tuple(
+    replace(
+        BUFFERED,
+        name=f"buffered-{each.name}",
+        job=each.job | BUFFERED.job | {"method": each.job["method"], "stragglers": {}},
+        book=PersonalBufferBook,
+    )
+    for each in PERSONAL
+)
 DISTILLED = Scenario("distilled", read(JOBS / "distilled.yaml").root, (*uniform(4), CLOUD_2), CODING, OutputBook)
 DISTILLED_REGRESSION = replace(DISTILLED, name="distilled-regression", job=read(JOBS / "distilled-regression.yaml").root)
 RELATED = Scenario("related", read(JOBS / "related.yaml").root, (*uniform(4), CLOUD_2), UNEQUAL, DualBook, LOSING)
@@ -328,6 +337,7 @@ SCENARIOS: Final = (
     OVER_AIR,
     *STEP_BY_STEP,
     *PERSONAL,
+    *PERSONAL_BUFFERED,
     DISTILLED,
     DISTILLED_REGRESSION,
     MOVING_SAMPLED,

@@ -96,7 +96,7 @@ class PersonalBufferBook(BufferBook):
             self._evaluated.append((int(numbers["slot"]), int(numbers.get("adapt_steps", -1)), turns))
             return {}, super().run("evaluate_local", task, inputs, numbers)[1] | {"accuracy": 1 / len(self._evaluated)}
         if not row.steps(numbers):
-            return super().run(op, task, inputs, numbers)
+            return super().run(op, task, inputs, {**numbers, "layers": ""})  # the small model has no blocks
         slot, turn = int(numbers["slot"]), int(numbers["round"])
         if slot < self.job.held_out:
             self.violations += (f"slot {slot} is held out, and trains",)

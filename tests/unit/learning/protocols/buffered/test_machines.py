@@ -56,6 +56,8 @@ from fog_learning.protocols.buffered.messages import (
 )
 from fog_learning.protocols.buffered.server import PATIENCE_S, BufferServer
 from fog_learning.protocols.buffered.trainer import BufferTrainer
+from fog_learning.protocols.rounds.learner_state import LearnerState
+from fog_learning.protocols.star.trainer import TrainerOps
 
 ROOT = Peer("server", "server", -1, "cloud", "cloud", "cloud", 1, 1)
 PEERS = tuple(Peer(f"trainer-{slot}", "trainer", slot, f"n{slot}", "home", "edge", 1, 1, examples=10) for slot in range(4))
@@ -375,3 +377,14 @@ def test_a_node_that_cannot_follow_gets_the_evaluated_model_whole_once_and_repor
     for slot in (0, 2, 3):
         desk.evaluate(slot, 0.5)
     assert desk.closed[1].numbers["accuracy"] == 0.5 and "on 3 of 4 nodes: slot 1: other bits" in desk.server.note()
+
+
+def test_the_last_evaluation_ends_the_running_turn_so_the_result_has_the_evaluated_state():
+    ops = TrainerOps(keeps=True)
+    trainer = BufferTrainer(1, 5, state=LearnerState(4, Handle("mine")), evaluations=TrainerEvaluations(1, ops=ops, last=9), ops=ops)
+    (training,) = trainer.step(Delivered("server", TurnCall(2, (Base(7, "a"),), Handle("w7"))), 0.0)
+    assert isinstance(training, Run) and training.refs["own"] == Handle("mine")
+    assert len(trainer.step(Delivered("server", EvaluationCall(Base(8, "b"), Delivery(0, whole=Handle("w8")))), 1.0)) == 1
+    evaluation, cancel = trainer.step(Delivered("server", EvaluationCall(Base(9, "c"), Delivery(0, whole=Handle("w9")))), 2.0)
+    assert cancel == Cancel(training.tag) and trainer.step(Ran(training.tag, {"weights": Handle("w"), "own": Handle("newer")}), 3.0) == []
+    assert isinstance(evaluation, Run) and evaluation.refs["own"] == trainer.own_model(None) == Handle("mine")
