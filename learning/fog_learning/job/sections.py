@@ -522,8 +522,9 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     """Client sampling: only some of the nodes train in each round. Set either `fraction` or `count`. The section works with `fedavg`, `fog`,
     `distill`, `fmtl` and the personalised methods. If it is left out, every node with data trains in every round."""
     rounds: Asynchrony | None = None
-    """Asynchronous rounds for `fedavg` and `fog` (FedBuff): a round closes as soon as `buffer` updates have arrived, and slower nodes or clusters
-    contribute to later rounds. If the section is left out, each round waits for its nodes. `train.rounds` sets the number of rounds in both cases."""
+    """Asynchronous rounds for `fedavg`, `per_fedavg`, `ditto`, `fedper` and `fog` (FedBuff): a round closes as soon as `buffer` updates have
+    arrived, and slower nodes or clusters contribute to later rounds. If the section is left out, each round waits for its nodes. `train.rounds` sets
+    the number of rounds in both cases."""
     stragglers: Stragglers = Stragglers()
     """When a round closes without waiting for slow nodes, and what happens to their late updates."""
     aggregation: Rule | Aggregation = "mean"
