@@ -18,8 +18,7 @@ from fog_learning.compression.follower import Follower
 from fog_learning.compression.messages import Delivery
 from fog_learning.core.evaluation_sums import federated_numbers, first_metric
 from fog_learning.core.ledger import Ledger
-from fog_learning.job.adaptation import Adaptation
-from fog_learning.job.sections import JobFile
+from fog_learning.job.sections import Adaptation, JobFile
 from fog_learning.protocols.buffered.messages import SERVER, EvaluationAnswer, EvaluationCall
 from fog_learning.protocols.rounds.adapting import adapted_name, adapted_numbers, adapting
 from fog_learning.protocols.star.trainer import AVERAGING, TrainerOps
