@@ -81,6 +81,7 @@ nav:
           - how-to/upgrade.md
       - Research:
           - how-to/simulate.md
+          - how-to/write-a-strategy.md
           - how-to/write-a-method.md
   - Methods:
       - methods/index.md
@@ -100,6 +101,7 @@ nav:
       - methods/early-exit.md
   - Reference:
       - reference/job-file.md
+      - reference/features.md
       - reference/configuration.md
       - reference/cli.md
       - reference/python.md

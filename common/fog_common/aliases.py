@@ -142,6 +142,7 @@ MODULES: Final[dict[str, str]] = {
     **_moved("fog_learning.codecs", "fog_learning.core.costs", "cuts:cut_codecs sizes:codec_sizes"),
     "fog_learning.codecs.scheme": "fog_learning.job.scheme",
     **_moved("fog_learning.compression", "fog_learning.compression", "link_bytes:descriptor residual:error_feedback trail:reference"),
+    "fog_learning.costs.steps": "fog_learning.core.costs.demands",
     **_moved("fog_learning.costs", "fog_learning.job", "objectives place"),
     **_moved("fog_learning.data", "fog_learning.data", "bare:asked features:tables"),
     "fog_learning.environments.blocks_settings": "fog_learning.environments.settings",
@@ -157,6 +158,11 @@ MODULES: Final[dict[str, str]] = {
     "fog_learning.job.reading": "fog_learning.core.job_reader",
     **_moved(
         "fog_learning.job", "fog_learning.core.job_checks", "anomalies effects:unused_keys learner_checks:learner metrics startable train_options"
+    ),
+    **_moved(
+        "fog_learning.job",
+        "fog_learning.job",
+        "adaptation:sections arrivals:sections asynchrony:sections own_models:sections public:sections shared:sections window_checks:checks",
     ),
     "fog_learning.job.groups": "fog_learning.models.groups",
     "fog_learning.joint.rollcall": "fog_learning.protocols.vertical.junction",
@@ -199,6 +205,7 @@ MODULES: Final[dict[str, str]] = {
         "fog_learning.training",
         "adapt:adaptation cut:segments evaluate:ops losses optimise:optimizers parcels:packed_rows passes train:ops",
     ),
+    **_moved("fog_learning.rater", "fog_learning.protocols.evaluator", "messages:remote task:descriptor"),
     "fog_learning.reinforcement.plan": "fog_learning.methods.marl.plan",
     **_moved(
         "fog_learning.rounds",
@@ -269,6 +276,7 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
     "fog_agent.worker.warrant.Warrant": "fog_agent.worker.table_trust.TableTrust",
     "fog_common.copies.Copies": "fog_common.runtime.replication.Replication",
     "fog_common.mail.Mail": "fog_common.runtime.outbox.Outbox",
+    **_moved("fog_common.runtime.computes", "fog_common.runtime.host", "end:_end_op ran:_store_outputs"),
     "fog_common.runtime.copies.Copies": "fog_common.runtime.replication.Replication",
     "fog_common.runtime.hosted.Hosted": "fog_common.runtime.host_state.HostState",
     "fog_common.runtime.mail.Mail": "fog_common.runtime.outbox.Outbox",
@@ -287,6 +295,8 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
     "fog_learning.clusters.head_coding.HeadCoding": "fog_learning.protocols.tree.compressed.CompressedHead",
     "fog_learning.clusters.intake.Vetted": "fog_learning.protocols.tree.intake.Intake",
     "fog_learning.clusters.member_coding.MemberCoding": "fog_learning.protocols.tree.compressed.CompressedMember",
+    "fog_learning.job.learner_checks.with_project": "fog_learning.core.job_checks.learner.with_projects",
+    "fog_learning.joint.costs.rated": "fog_learning.protocols.vertical.costs.collects",
     **_moved(
         "fog_learning.methods",
         "fog_learning.core.registry",
@@ -302,13 +312,45 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
     ),
     "fog_learning.ops.average.server_opt": "fog_learning.strategies.server_optimizers.server_opt",
     "fog_learning.ops.sharing.SharedRows": "fog_learning.training.packed_rows.SharedRows",
-    "fog_learning.rater.messages.RATER": "fog_learning.protocols.evaluator.messages.EVALUATOR",
+    "fog_learning.rater.messages.RATER": "fog_learning.protocols.evaluator.remote.EVALUATOR",
     **_moved(
         "fog_learning.rater.remote", "fog_learning.protocols.evaluator.remote", "RemoteRating:RemoteEvaluation rated_remotely:evaluated_remotely"
     ),
-    "fog_learning.rater.task.Rater": "fog_learning.protocols.evaluator.task.Evaluator",
+    "fog_learning.rater.task.Rater": "fog_learning.protocols.evaluator.descriptor.Evaluator",
     "fog_learning.rounds.conduct.Conduct": "fog_learning.protocols.rounds.strikes.Strikes",
     **_moved("fog_learning.star.counted", "fog_learning.methods.network_aware.machines", "SUMS summed"),
+    "fog_learning.joint.rollcall.RollCall": "fog_learning.protocols.vertical.junction.JunctionTask",
+    "fog_learning.methods.fcddt.state.TrunkState": "fog_learning.methods.fcddt.trunk.Trunk",
+    "fog_learning.star.own_state.OwnState": "fog_learning.protocols.star.trainer.Trainer",
+    "fog_learning.star.rounds.ServerRounds": "fog_learning.protocols.star.server.Server",
+    **{
+        f"fog_learning.{name}": Gone("protocols compress through a channel; see fog_learning.compression.channel")
+        for name in [
+            "buffered.coding.BufferCoding",
+            "buffered.coding.TurnCoding",
+            "clusters.coded_messages.slot_of",
+            "compression.descriptor.allowing",
+            "methods.fog.coding.InnerCoding",
+            "methods.fog.coding.LeafCoding",
+            "methods.fog.coding.RootCoding",
+            "methods.fog.coding.TreeCodecs",
+            "methods.fog.coding.check_coding",
+            "methods.fog.coding.without_models",
+            "methods.fog.residuals.TreeReceipts",
+            "star.server_coding.ServerCoding",
+            "star.trainer_coding.TrainerCoding",
+        ]
+    },
+    **{
+        f"fog_learning.{name}": Gone("rules and server optimisers are strategies; see foglearn.Strategy and fog_learning.strategies.commands")
+        for name in (
+            "job.aggregation.applied",
+            "ops.combine.clipped",
+            "ops.combine.krum",
+            "star.averaging.averaging",
+            "star.descriptor.idle_at_server",
+        )
+    },
 }
 """A name that was renamed, or is not in the module that MODULES gives -> where it is. A module that still exists needs `deprecation.old_names`."""
 

@@ -15,12 +15,14 @@ Spec = dict[str, Any]
 
 INTRODUCTION: Final = """# Methods and features
 
-Each cell is the answer of `fogctl validate` for a small job with that method and that one feature. Some features exclude each other, and `validate`
-says so. `marl` learns from an environment instead of a data set, and has none of these."""
+Each cell is the answer of `fogctl validate` for a small job with that method and that one feature. The [method's page](../methods/index.md) says
+which forms of a feature it has. Some features exclude each other, and `validate` says so.
+`marl` learns from an environment instead of a data set, and has none of these."""
 
 _JOB: Final[Spec] = {"name": "pair", "model": {"name": "mlp", "hidden": [16, 16]}, "data": {"name": "digits"}, "nodes": {"count": 6}}
 _PERSONALISED: Final[Spec] = {"evaluation": {"where": "federated"}}
 _SOURCES: Final[Spec] = {"data": {"views": {"left": "none", "right": "none"}}, "nodes": {"count": 2}}
+_MODULE: Final[Spec] = {"name": None, "hidden": None, "import": "mine:Net"}
 _SHARING: Final[Spec] = {"privacy": {"share_samples": True}}
 _NEEDS: Final[dict[str, Spec]] = {
     "centralized": _SHARING,
@@ -36,19 +38,27 @@ _NEEDS: Final[dict[str, Spec]] = {
     "split": _SOURCES,
 }
 """What a job of each method needs beside `_JOB`."""
+_INSTEAD: Final[dict[tuple[str, str], Spec]] = {
+    ("distill", "Robust rule"): {"aggregation": {"rule": "median"}},
+    ("fedper", "Custom module"): {"model": _MODULE, "method": {"head": ["head"]}},
+    ("fpl", "Federated evaluation"): {"data": {"local": True}, **_PERSONALISED},
+    ("split", "Federated evaluation"): {"data": {"local": True}, **_PERSONALISED},
+    **{(name, "Automatic codec"): {"compression": {"up": "auto", "down": "float16"}} for name in ("ditto", "fedper", "per_fedavg")},
+}
+"""The form in which a method has a feature, where that is not the one of FEATURES."""
 _LEARNER: Final[Spec] = {"learner": {"import": "mine:Mine"}, "model": None, "data": None}
 FEATURES: Final[dict[str, Spec]] = {
-    "[Learner](../how-to/learners.md)": _LEARNER,
-    "[Custom module](../how-to/train.md)": {"model": {"name": None, "hidden": None, "import": "mine:Net"}},
-    "[Regression](../how-to/train.md)": {"loss": "mse", "data": {"name": "diabetes"}},
-    "[Federated evaluation](../how-to/train.md)": _PERSONALISED,
-    "[Server optimiser](../methods/fedavg.md)": {"method": {"server_optimizer": "adam"}},
-    "[Own strategy](../how-to/write-a-strategy.md)": {"strategy": {"import": "mine:Mine"}},
-    "[Robust rule](../methods/fedavg.md)": {"aggregation": {"rule": "clipped", "clip": 1.0}},
-    "[Sampling](../how-to/stragglers.md)": {"participation": {"fraction": 0.5}},
-    "[Asynchrony](../methods/async.md)": {"rounds": {"mode": "async", "buffer": 2}},
-    "[Compression](../how-to/compress.md)": {"compression": {"up": {"topk": 0.1}}},
-    "[Automatic codec](../how-to/compress.md)": {"compression": {"up": "auto"}},
+    "Learner": _LEARNER,
+    "Custom module": {"model": _MODULE},
+    "Regression": {"loss": "mse", "data": {"name": "diabetes"}},
+    "Federated evaluation": _PERSONALISED,
+    "Server optimiser": {"method": {"server_optimizer": "adam"}},
+    "Own strategy": {"strategy": {"import": "mine:Mine"}},
+    "Robust rule": {"aggregation": {"rule": "clipped", "clip": 1.0}},
+    "Sampling": {"participation": {"fraction": 0.5}},
+    "Asynchrony": {"rounds": {"mode": "async", "buffer": 2}},
+    "Compression": {"compression": {"up": {"topk": 0.1}}},
+    "Automatic codec": {"compression": {"up": "auto"}},
 }
 """Column -> what a job with the feature changes; None removes a key."""
 
@@ -69,7 +79,8 @@ def refusal(method: str, changes: Spec) -> str:
 
 def refusals() -> dict[str, dict[str, str]]:
     """Return method -> column -> the refusal, or '', for all methods that train on a data set."""
-    return {name: {column: refusal(name, changes) for column, changes in FEATURES.items()} for name in METHODS if METHODS[name].rates_model}
+    names = [name for name in METHODS if METHODS[name].rates_model]
+    return {name: {column: refusal(name, _INSTEAD.get((name, column), changes)) for column, changes in FEATURES.items()} for name in names}
 
 
 def page() -> Iterator[str]:
@@ -82,6 +93,6 @@ def page() -> Iterator[str]:
         for column, why in row.items():
             if why:
                 reason = why.partition(": ")[2].rpartition("; ")[0].replace(f"method {name} ", "It ", 1)
-                reasons.setdefault((name, reason), []).append(column[1:].partition("]")[0].lower().replace("learner", "Learner"))
+                reasons.setdefault((name, reason), []).append(column.lower().replace("learner", "Learner"))
     rows = [(f"`{name}`", ", ".join(columns), markdown.text(f"{why[:1].upper()}{why[1:]}.")) for (name, why), columns in reasons.items()]
     yield markdown.table(("Method", "Lacks", "Reason"), rows)

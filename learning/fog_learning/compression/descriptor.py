@@ -15,11 +15,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from fog_common.deprecation import old_names
 from fog_common.errors import ConfigError
 from fog_learning.core.costs.codec_sizes import LOCAL_SHARE, payload_bytes
 from fog_learning.core.costs.demands import value_bytes
@@ -116,3 +117,7 @@ def _check_sign(job: JobFile, up: Scheme, down: Scheme) -> None:
         raise ConfigError(f"aggregation: up: sign has its own rule, the majority, in place of {job.averaging.rule}; remove the key")
     elif job.stragglers.late == "accept":
         raise ConfigError("stragglers.late: up: sign counts the votes of one round; set late: drop")
+
+
+if not TYPE_CHECKING:
+    __getattr__ = old_names(__name__)

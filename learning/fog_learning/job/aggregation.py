@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from math import ceil
-from typing import Annotated, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 from msgspec import Meta, Struct
+
+from fog_common.deprecation import old_names
 
 Rule = Literal["mean", "clipped", "median", "trimmed_mean", "krum", "multi_krum", "each"]
 
@@ -53,3 +55,7 @@ def tolerated(rule: str, byzantine: int, updates: int) -> int | None:
         return 0
     f = byzantine or ceil(SHARE * updates - 1e-9)
     return f if updates >= 2 * f + SPARE[rule] else None
+
+
+if not TYPE_CHECKING:
+    __getattr__ = old_names(__name__)
