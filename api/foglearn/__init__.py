@@ -41,9 +41,9 @@ if TYPE_CHECKING:
     from fog_learning.training.learner import Context as Context
     from fog_learning.training.learner import Learner as Learner
     from fog_learning.training.learner import Round as Round
+    from fog_learning.training.local_loop import SupervisedLearner as SupervisedLearner
     from fog_learning.training.metrics import Count as Count
     from fog_learning.training.metrics import class_counts as class_counts
-    from fog_learning.training.supervised import SupervisedLearner as SupervisedLearner
     from fog_learning.training.torch_learner import TorchLearner as TorchLearner
     from foglearn.bundled import write_examples as write_examples
     from foglearn.connection import Fleet as Fleet
@@ -72,7 +72,7 @@ _HOMES: Final = {
     "fog_learning.strategies.server_optimizers": ("FedAdam", "FedAvgM", "FedYogi"),
     "fog_learning.training.learner": ("Arrays", "Context", "Learner", "Round"),
     "fog_learning.training.metrics": ("Count", "class_counts"),
-    "fog_learning.training.supervised": ("SupervisedLearner",),
+    "fog_learning.training.local_loop": ("SupervisedLearner",),
     "fog_learning.training.torch_learner": ("TorchLearner",),
     "foglearn.bundled": ("write_examples",),
     "foglearn.connection": ("Fleet", "connect", "local_fleet"),

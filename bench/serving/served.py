@@ -21,7 +21,7 @@ from fog_common.wire.api.verbs import PushModel, ReadPush, SubmitJob
 from fog_common.wire.inputs import Inputs
 from fog_learning.core.arrays import Arrays
 from fog_learning.models import resolve_model
-from fog_learning.models.drawn import first_weights
+from fog_learning.models.initial_weights import first_weights
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.onnx_backend import runtime_session
 from foglearn.client import Client

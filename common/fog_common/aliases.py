@@ -53,7 +53,7 @@ MODULES: Final[dict[str, str]] = {
     "fog_common.pages": "fog_common.telemetry.pages",
     "fog_common.saves": "fog_common.runtime.checkpoints",
     "fog_common.shelf": "fog_common.runtime.checkpoint_index",
-    "fog_common.table": "fog_common.runtime.table",
+    "fog_common.table": "fog_common.runtime.placement_table",
     "fog_common.unheard": "fog_common.runtime.undelivered",
     "fog_coordinator.alike": "fog_coordinator.lifecycle.consistency",
     "fog_coordinator.app": "fog_coordinator.shell.app",
@@ -86,7 +86,7 @@ MODULES: Final[dict[str, str]] = {
     "fogctl.topology": "fogctl.verbs.topology",
     "fogctl.validate": "fogctl.verbs.validate",
     **_moved("fog_agent", "fog_agent", "stats_desk:core warden:supervisor"),
-    **_moved("fog_agent.http", "fog_agent.http", "app:routes columns:request"),
+    **_moved("fog_agent.http", "fog_agent.http", "app:routes columns:request inference:worker_interface"),
     "fog_agent.process.warm": "fog_agent.process.workers",
     **_moved(
         "fog_agent.worker",
@@ -94,13 +94,14 @@ MODULES: Final[dict[str, str]] = {
         "diary:log_lines disk:checkpoint_store heap:threads keeping:personalised_model odometer:figures rally:message_cost "
         "saving:checkpoint_queue speed:threads store:checkpoint_store unnamed:core warrant:table_trust",
     ),
-    "fog_common.bus.bell": "fog_common.bus.line",
+    **_moved("fog_common.bus", "fog_common.bus", "bell:line seat:line"),
+    "fog_common.program.redaction": "fog_common.urls",
     **_moved(
         "fog_common.runtime",
         "fog_common.runtime",
         "acks:outbox closed:closed_rounds collecting:personalised_models computes:host copies:replication gate:consent_gate hosted:host_state "
         "lean:delta_replicas mail:outbox parked:host_state past:task patience:timeouts reception:serving saves:checkpoints shelf:checkpoint_index "
-        "silence:host_state states:host stimuli:host_state unheard:undelivered",
+        "silence:host_state states:host stimuli:host_state table:placement_table unheard:undelivered walk:ref_traversal",
     ),
     **_moved("fog_common.transfer", "fog_common.transfer", "owed:receiver pace:casting unopened:endpoint"),
     "fog_common.wire.api.rows": "fog_common.wire.api.row_movement",
@@ -115,7 +116,7 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_coordinator.state",
         "fog_coordinator.state",
-        "aside:quarantine book:job_table meters:usage quotes:job_table seating:seats wall:wall_clock",
+        "aside:quarantine book:job_table meters:usage quotes:job_table seating:seats story:debug_trace wall:wall_clock",
     ),
     **_moved("fog_learning", "fog_learning.compression", "choosing:auto codecs"),
     **_moved("fog_learning", "fog_learning.core", "costs ops:op_table"),
@@ -144,14 +145,19 @@ MODULES: Final[dict[str, str]] = {
     **_moved("fog_learning.compression", "fog_learning.compression", "link_bytes:descriptor residual:error_feedback trail:reference"),
     "fog_learning.costs.steps": "fog_learning.core.costs.demands",
     **_moved("fog_learning.costs", "fog_learning.job", "objectives place"),
-    **_moved("fog_learning.data", "fog_learning.data", "bare:asked features:tables"),
-    "fog_learning.environments.blocks_settings": "fog_learning.environments.settings",
+    **_moved(
+        "fog_learning.data",
+        "fog_learning.data",
+        "asked:prediction_inputs asked_tables:prediction_tables bare:prediction_inputs doubts:label_warnings features:tables given:dataframes "
+        "shipped:sklearn_sets",
+    ),
+    **_moved("fog_learning.environments", "fog_learning.environments", "blocks_settings:settings joined:base"),
     "fog_learning.exits.holdout": "fog_learning.data.exit_holdout",
     "fog_learning.export.quiet": "fog_common.quiet",
     **_moved(
         "fog_learning.export",
         "fog_learning.serving.export",
-        "anomalies:result classifiers:pushed columns:scale names:pushed rating:evaluation rows:sample_inputs strings:screening",
+        "anomalies:result classifiers:pushed columns:scale limits:plan names:pushed rating:evaluation rows:sample_inputs strings:screening",
     ),
     "fog_learning.inference.columns": "fog_learning.data.served_columns",
     **_moved("fog_learning.inference", "fog_learning.serving.inference", "joining:advancing texts:messages"),
@@ -165,9 +171,9 @@ MODULES: Final[dict[str, str]] = {
         "adaptation:sections arrivals:sections asynchrony:sections own_models:sections public:sections shared:sections window_checks:checks",
     ),
     "fog_learning.job.groups": "fog_learning.models.groups",
-    "fog_learning.joint.rollcall": "fog_learning.protocols.vertical.junction",
+    **_moved("fog_learning.joint", "fog_learning.protocols.vertical", "member:members rollcall:junction segment:members source:members"),
     "fog_learning.methods.base": "fog_learning.core.method",
-    **_moved("fog_learning.methods.centralized", "fog_learning.methods.centralized", "demands:costs traffic:costs"),
+    **_moved("fog_learning.methods.centralized", "fog_learning.methods.centralized", "demands:costs source:center traffic:costs"),
     **_moved("fog_learning.methods.distill", "fog_learning.methods.distill", "costs:method plan:method server:machines student:machines"),
     "fog_learning.methods.export.converter": "fog_learning.methods.export.method",
     **_moved("fog_learning.methods.fcddt", "fog_learning.methods.fcddt", "demands:costs state:trunk traffic:costs"),
@@ -177,9 +183,11 @@ MODULES: Final[dict[str, str]] = {
     "fog_learning.methods.gossip.copies": "fog_learning.methods.gossip.method",
     "fog_learning.methods.gossip.evaluation": "fog_learning.protocols.evaluator.federated",
     **_moved("fog_learning.methods.marl", "fog_learning.methods.marl", "rows:op_table state:messages"),
-    **_moved("fog_learning.methods.serve", "fog_learning.methods.serve", "remembered:entry shadowing:entry"),
+    **_moved("fog_learning.methods.serve", "fog_learning.methods.serve", "remembered:entry shadowing:entry ways:chains"),
     **_moved("fog_learning.models", "fog_learning.core", "card:model_card layout:model_card version1:model_card_v1"),
-    **_moved("fog_learning.models", "fog_learning.models", "imported:module_cuts own:custom_checks shipped:user_code"),
+    **_moved(
+        "fog_learning.models", "fog_learning.models", "branched:build drawn:initial_weights imported:module_cuts own:custom_checks shipped:user_code"
+    ),
     **_moved("fog_learning.models", "fog_learning.serving.results", "learner_result:learner loaded result_file"),
     **_moved(
         "fog_learning.movement",
@@ -203,7 +211,7 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_learning.ops",
         "fog_learning.training",
-        "adapt:adaptation cut:segments evaluate:ops losses optimise:optimizers parcels:packed_rows passes train:ops",
+        "adapt:adaptation cut:segments evaluate:ops losses optimise:optimizers parcels:packed_rows passes:segments train:ops",
     ),
     **_moved("fog_learning.rater", "fog_learning.protocols.evaluator", "messages:remote task:descriptor"),
     "fog_learning.reinforcement.plan": "fog_learning.methods.marl.plan",
@@ -213,7 +221,7 @@ MODULES: Final[dict[str, str]] = {
         "formula:metric_formula ledger metrics:job_metrics rating:evaluation_sums scores:anomaly_scores worth:source_contributions",
     ),
     **_moved("fog_learning.rounds", "fog_learning.protocols.rounds", "conduct:strikes importance:sampling"),
-    **_moved("fog_learning.rounds", "fog_learning.strategies", "batching merging:commands"),
+    **_moved("fog_learning.rounds", "fog_learning.strategies", "batching:commands merging:commands"),
     **_moved("fog_learning.star", "fog_learning.compression", "server_coding:channel trainer_coding:channel"),
     "fog_learning.star.settings": "fog_learning.core.round_settings",
     **_moved(
@@ -224,7 +232,7 @@ MODULES: Final[dict[str, str]] = {
     "fog_learning.star.averaging": "fog_learning.strategies.commands",
     **_moved("fog_learning.tables", "fog_learning.data.table_reader", "dialect:delimited limits:source"),
     "fog_learning.training.counts": "fog_learning.core.class_counts",
-    "fog_learning.training.output": "fog_learning.training.process",
+    **_moved("fog_learning.training", "fog_learning.training", "output:process restoring:learner supervised:local_loop"),
     **_moved("fog_sim.campaign", "fog_sim.campaign", "books:oracles rows:moving_rows"),
     "fogctl.rows": "fogctl.request_rows",
     "fogctl.show.rows": "fogctl.show.row_movement",
@@ -244,7 +252,7 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
         f"fog_common.energy.radios.{name}": Kept(f"fog_common.energy.deprecated.{name}", f"fog_common.energy.hardware.{new}")
         for name, new in {"LTE": "LTE", "OLD_WIFI": "OLD_WIFI", "WIFI": "WIFI", "Radio": "Radio", "radio": "Radio"}.items()
     },
-    **_moved("fog_common.machine", "fog_common.runtime.walk", "map_refs refs_in"),
+    **_moved("fog_common.machine", "fog_common.runtime.ref_traversal", "map_refs refs_in"),
     "fog_common.metrics.OP_FAMILIES": Gone("each op names its family; see fog_learning.core.op.Op"),
     "fog_common.metrics.REFUSED_UPDATES": Gone("a Measure names its reason; see fog_common.telemetry.metrics.Reason"),
     **_moved(
@@ -303,6 +311,7 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
         "GROUP METHODS Methods OF_DATA OF_JOBS method_of own_terms plan_of resolve_method rounds_of",
     ),
     "fog_learning.methods.ditto.method.RATE": "fog_learning.methods.ditto.method.EVALUATE",
+    "fog_learning.methods.fedavg.method.ASYNCHRONOUS": "fog_learning.methods.fog.method.ASYNCHRONOUS",
     "fog_learning.methods.fmtl.server.RelatingServer": "fog_learning.methods.fmtl.machines.MultiTaskServer",
     "fog_learning.movement.eras.Eras": "fog_learning.protocols.offload.movement.lost_rows.LostTrainers",
     **_moved(

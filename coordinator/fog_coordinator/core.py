@@ -37,6 +37,7 @@ from fog_coordinator.serving.ingress import Ingress
 from fog_coordinator.state.audit import Audit
 from fog_coordinator.state.callers import Callers
 from fog_coordinator.state.credentials import Credentials
+from fog_coordinator.state.debug_trace import Story, workers_of
 from fog_coordinator.state.effects import Answer, Effect, Row, ShareResult, Tables, Tell
 from fog_coordinator.state.invariants import violations
 from fog_coordinator.state.job_table import Check, JobTable
@@ -48,7 +49,6 @@ from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.senders import Senders
 from fog_coordinator.state.storage import Storage
-from fog_coordinator.state.story import Story, workers_of
 from fog_coordinator.state.strangers import Strangers
 from fog_coordinator.state.troubles import with_nodes
 from fog_coordinator.state.wall_clock import WallClock

@@ -13,7 +13,7 @@ import torch
 from fog_common.errors import ConfigError
 from fog_learning.data import Columns
 from fog_learning.data.arrays import for_torch, holds
-from fog_learning.data.asked import Asked, load_asked, matched
+from fog_learning.data.prediction_inputs import Asked, load_asked, matched
 from fog_learning.data.table_files import table_suffix
 from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.inference.arrays import tensor_array

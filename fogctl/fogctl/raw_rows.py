@@ -15,7 +15,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.inputs import InputColumn
 from fog_common.wire.serving import Signature, TensorSpec
 from fog_learning.data import Columns
-from fog_learning.data.asked import Asked, asked_values, load_asked
+from fog_learning.data.prediction_inputs import Asked, asked_values, load_asked
 from fog_learning.data.served_columns import column_inputs, served_columns
 from fog_learning.data.tables import texts_of
 from fog_learning.serving.inference.arrays import tensor_array

@@ -23,9 +23,9 @@ from fog_common.errors import ConfigError
 from fog_common.wire.inputs import InputColumn
 from fog_common.wire.serving import Signature
 from fog_learning.data import Columns
-from fog_learning.data.asked import Asked, load_asked
 from fog_learning.data.choice import listed
 from fog_learning.data.images import IMAGE_SUFFIXES
+from fog_learning.data.prediction_inputs import Asked, load_asked
 from fog_learning.data.served_columns import fits
 from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.inference.scores import softmax

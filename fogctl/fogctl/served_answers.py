@@ -13,7 +13,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.anomalies import ANOMALY, SCORE
 from fog_common.wire.serving import Signature
 from fog_learning.data import Columns
-from fog_learning.data.asked import Asked, matched
+from fog_learning.data.prediction_inputs import Asked, matched
 from fog_learning.data.served_columns import column_inputs, inputs_are_columns
 from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.inference.arrays import tensor_array

@@ -37,9 +37,9 @@ from fog_common.runtime.machine import (
     WakeAt,
     Woke,
 )
+from fog_common.runtime.ref_traversal import map_refs, refs_in
 from fog_common.runtime.refs import BlobTable, Refs
 from fog_common.runtime.task_log import MemoryLog
-from fog_common.runtime.walk import map_refs, refs_in
 from fog_coordinator.state.troubles import listed
 from fog_learning.core.backend import Backend
 from fog_learning.core.registry import resolve_method

@@ -10,7 +10,7 @@ from fog_common.wire.api.jobs import CARD, ModelCard
 from fog_common.wire.inputs import Inputs
 from fog_learning.core.arrays import Arrays
 from fog_learning.models import resolve_model
-from fog_learning.models.drawn import first_weights
+from fog_learning.models.initial_weights import first_weights
 from fog_learning.serving.export.files import ExportFiles
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.export.trial import TrialSession

@@ -36,7 +36,7 @@ from fog_common.runtime.machine import (
     WakeAt,
     Woke,
 )
-from fog_common.runtime.walk import map_refs, refs_in
+from fog_common.runtime.ref_traversal import map_refs, refs_in
 from fog_common.wire.consent import Sharer
 from fog_learning.core.backend import Backend
 from fog_learning.core.registry import resolve_method

@@ -46,7 +46,7 @@ from fog_common.runtime.machine import (
     WakeAt,
     Woke,
 )
-from fog_common.runtime.walk import map_refs, refs_in
+from fog_common.runtime.ref_traversal import map_refs, refs_in
 from fog_common.telemetry.metrics import refused
 from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile

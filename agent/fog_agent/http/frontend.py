@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from fog_agent.http.access import why_off
 from fog_agent.http.config import HttpConfig
-from fog_agent.http.inference import Inference
+from fog_agent.http.worker_interface import Inference
 from fog_common.errors import ConfigError
 from fog_common.wire.messages import WorkerState
 from fog_common.wire.text import printable

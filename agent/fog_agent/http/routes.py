@@ -23,9 +23,9 @@ from fog_agent.http.access import bearer_token
 from fog_agent.http.body import ARRIVED, FREE_BYTES, BodyBudget, RequestBody
 from fog_agent.http.config import HttpConfig
 from fog_agent.http.errors import HttpError
-from fog_agent.http.inference import Inference
 from fog_agent.http.request import JSON_LENGTH, parse_request
 from fog_agent.http.response import encode_answer, model_metadata, needed_outputs
+from fog_agent.http.worker_interface import Inference
 from fog_common.program.repeats import Repeats
 from fog_common.program.version import version
 from fog_common.runtime.requests import Offering

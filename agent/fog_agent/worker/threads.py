@@ -197,7 +197,7 @@ class Worker:
         self.handle(event, Lender(self._connection.line.after_read, BUS_SHORT_S, again=False) if serves else None)
 
     def ask(self, request: InferRequest, on_reply: Callable[[InferReply], None], soon: Soon | None = None) -> None:
-        """See fog_agent.http.inference."""
+        """See fog_agent.http.worker_interface."""
         with self._turn:
             if self._ended.is_set():
                 on_reply(NO_TASK)

@@ -9,7 +9,7 @@ from typing import Literal
 
 Ending = Literal["unreachable", "refused", "lost", "taken_over"]
 """unreachable: no connection. refused: no CONNACK, or one with an error. lost: broker or network failed, or somebody ended the connection.
-taken_over: a newer connection of the same user has the seat (fog_common.bus.seat), which nobody else can claim."""
+taken_over: a newer connection of the same user has the seat (fog_common.bus.line), which nobody else can claim."""
 
 
 @dataclass(slots=True)

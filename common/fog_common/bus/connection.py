@@ -26,8 +26,7 @@ from fog_common.bus.access import MQTT_MAX_PAYLOAD, password, payload_limit
 from fog_common.bus.backoff import Ending
 from fog_common.bus.base import BrokerConfig, Connected, Denied, Received, Will
 from fog_common.bus.client import PlainClient, client_class, drained_close, opened
-from fog_common.bus.line import BusLine
-from fog_common.bus.seat import SoleSeat
+from fog_common.bus.line import BusLine, SoleSeat
 from fog_common.bus.sendqueue import Queued
 from fog_common.bus.subscriptions import Subscriptions
 from fog_common.bus.tls import check_plain_text, refusal, says_revoked, speaks_tls, tls_context

@@ -23,11 +23,11 @@ from fog_common.runtime.effects import Compute, Persist, Tidings, Withdraw
 from fog_common.runtime.host_state import HostState
 from fog_common.runtime.machine import Cancel, Cast, Close, Command, Finish, Handle, Measure, Ref, Rewind, Run, RunOn, Save, Send, WakeAt
 from fog_common.runtime.outbound import Outbound
+from fog_common.runtime.ref_traversal import map_refs, refs_in
 from fog_common.runtime.refs import is_transient, refuse_transient
 from fog_common.runtime.requests import Offering, Respond
 from fog_common.runtime.serving import Serving
 from fog_common.runtime.task import OpenTask
-from fog_common.runtime.walk import map_refs, refs_in
 from fog_common.telemetry.metrics import refused
 from fog_common.wire.text import printable
 

@@ -13,8 +13,8 @@ from fog_common.formats import CHECKPOINT_FORMAT, FORMAT, FormatError, check_for
 from fog_common.runtime.closed_rounds import ClosedRounds
 from fog_common.runtime.machine import Blob, Cancel, Cast, Close, Command, Finish, Machine, Measure, Rewind, Run, Save, Send, WakeAt
 from fog_common.runtime.personalised_models import OwnTerms
+from fog_common.runtime.ref_traversal import refs_in
 from fog_common.runtime.refs import is_transient
-from fog_common.runtime.walk import refs_in
 from fog_common.transfer.blobs import Blobs, MemoryBlobs
 from fog_common.transfer.frames import is_hash
 from fog_common.wire.types import MANY, Amount, Finite, Label, Task, Whole, Word

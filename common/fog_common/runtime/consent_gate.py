@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import PassedRows, RowMessage
-from fog_common.runtime.table import Table
+from fog_common.runtime.placement_table import Table
 from fog_common.wire.consent import RowPolicy, RowTerms, Sharer, Sharing, row_refusal
 
 

@@ -11,7 +11,7 @@ from msgspec import Struct, structs
 from fog_common.runtime.effects import Fetch
 from fog_common.runtime.machine import Peer
 from fog_common.runtime.outbox import Key, Outbox
-from fog_common.runtime.table import Table
+from fog_common.runtime.placement_table import Table
 from fog_common.runtime.timeouts import Timeouts
 from fog_common.transfer.endpoint import Letter
 

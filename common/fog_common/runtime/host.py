@@ -36,14 +36,14 @@ from fog_common.runtime.inbound import Inbound
 from fog_common.runtime.machine import Blob, Failed, Machine, Numbers, Peer, Ran, Ref, Woke
 from fog_common.runtime.outbound import Outbound
 from fog_common.runtime.outbox import Outbox
+from fog_common.runtime.placement_table import Table
 from fog_common.runtime.placing import Placer
+from fog_common.runtime.ref_traversal import refs_in
 from fog_common.runtime.refs import Refs
 from fog_common.runtime.requests import Offering
 from fog_common.runtime.serving import Serving
 from fog_common.runtime.stepping import Stepping
 from fog_common.runtime.sweep import sweep
-from fog_common.runtime.table import Table
-from fog_common.runtime.walk import refs_in
 from fog_common.transfer.endpoint import Acked, Address, Arrived, Endpoint, LetterRefused, PublishFrame
 from fog_common.transfer.letters import Output
 from fog_common.wire import topics

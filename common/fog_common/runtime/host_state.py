@@ -15,10 +15,10 @@ from fog_common.runtime.faults import Faults
 from fog_common.runtime.fetches import Fetches
 from fog_common.runtime.machine import Delivered, Event, Machine, Peer, RoundRecord
 from fog_common.runtime.outbox import Outbox
+from fog_common.runtime.placement_table import Table
 from fog_common.runtime.refs import Refs
 from fog_common.runtime.replication import Replication
 from fog_common.runtime.sessions import IngressSessions
-from fog_common.runtime.table import Table
 from fog_common.runtime.task import OpenTask
 from fog_common.runtime.undelivered import Undelivered
 from fog_common.transfer.endpoint import Address, Endpoint, Letter

@@ -29,7 +29,7 @@ from fog_common.runtime.host_state import HostState
 from fog_common.runtime.machine import Blob, Delivered, Frequent
 from fog_common.runtime.outbox import Key
 from fog_common.runtime.placing import Placer
-from fog_common.runtime.walk import refs_in
+from fog_common.runtime.ref_traversal import refs_in
 from fog_common.transfer.endpoint import Letter
 
 COPIES_BYTES: Final = 16 << 30

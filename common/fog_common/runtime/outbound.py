@@ -10,9 +10,9 @@ from fog_common.runtime.effects import RESULT, Result
 from fog_common.runtime.host_state import HostState
 from fog_common.runtime.machine import Blob, Cast, Delivered, Finish, Peer, RowMessage, Send, Started
 from fog_common.runtime.personalised_models import Collector
+from fog_common.runtime.ref_traversal import map_refs
 from fog_common.runtime.spool import WINDOW
 from fog_common.runtime.task import OpenTask
-from fog_common.runtime.walk import map_refs
 from fog_common.transfer.endpoint import Address
 from fog_common.wire import topics
 from fog_common.wire.text import printable

@@ -27,8 +27,8 @@ from fog_common.runtime.effects import Listen
 from fog_common.runtime.host_state import HostState
 from fog_common.runtime.machine import Finish, Joined, Left, Peer, Rewound, Started
 from fog_common.runtime.outbound import Outbound
+from fog_common.runtime.placement_table import Table
 from fog_common.runtime.spool import Spool
-from fog_common.runtime.table import Table
 from fog_common.runtime.task import OpenTask
 from fog_common.wire.messages import DesiredJob
 

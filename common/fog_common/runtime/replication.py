@@ -10,8 +10,8 @@ from fog_common.runtime.checkpoint_index import CheckpointIndex
 from fog_common.runtime.checkpoints import Record
 from fog_common.runtime.delta_replicas import copy_of, letter_of
 from fog_common.runtime.outbox import Key, Outbox
+from fog_common.runtime.placement_table import Table
 from fog_common.runtime.refs import BlobTable
-from fog_common.runtime.table import Table
 from fog_common.runtime.timeouts import Timeouts
 from fog_common.wire.types import FEW
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from fog_common.runtime.host_state import HostState
+from fog_common.runtime.placement_table import Table
 from fog_common.runtime.requests import Deployed, Dismissed, Offering, Requested, Respond
 from fog_common.runtime.sweep import sweep
-from fog_common.runtime.table import Table
 from fog_common.runtime.task import OpenTask
 from fog_common.wire.messages import Placement
 from fog_common.wire.serving import Deployment

@@ -18,7 +18,7 @@ from blake3 import blake3
 from msgspec import Struct
 
 from fog_common.runtime.machine import Blob, Fading, Send
-from fog_common.runtime.walk import refs_in
+from fog_common.runtime.ref_traversal import refs_in
 from fog_common.transfer.blobs import Blobs
 
 PAGE: Final = 32

@@ -6,7 +6,7 @@ from typing import Any
 
 from fog_common.runtime.host_state import HostState
 from fog_common.runtime.machine import Blob, Delivered, Handle
-from fog_common.runtime.walk import refs_in
+from fog_common.runtime.ref_traversal import refs_in
 
 
 def sweep(hosted: HostState) -> None:

@@ -53,7 +53,7 @@ def export(
     """
     from fog_common.config import suggest
     from fog_learning.models import is_own
-    from fog_learning.serving.export.limits import NO_INT8
+    from fog_learning.serving.export.plan import NO_INT8
     from fogctl.show.versions import version_lines
     from foglearn.following import poll
 

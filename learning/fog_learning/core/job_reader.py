@@ -18,10 +18,9 @@ from msgspec.structs import replace
 from fog_common import config
 from fog_common.errors import ConfigError
 from fog_learning.core.features import FEATURES
-from fog_learning.core.job_checks.learner import check_learner, with_projects
+from fog_learning.core.job_checks.learner import check_learner, check_strategy, with_projects
 from fog_learning.core.job_checks.metrics import check_metrics
 from fog_learning.core.job_checks.startable import check_startable
-from fog_learning.core.job_checks.strategy import check_strategy
 from fog_learning.core.method import Method
 from fog_learning.core.registry import METHODS, method_of, resolve_method
 from fog_learning.data.known import known_shape

@@ -16,14 +16,14 @@ from typing import Final
 
 from fog_common.wire.inputs import Scale
 from fog_learning.data.base import Columns, DataError, Dataset, NoData
-from fog_learning.data.doubts import doubts
 from fog_learning.data.idx import load_idx
 from fog_learning.data.images import IMAGE_SUFFIXES, images_in, load_folders
 from fog_learning.data.known import DATASETS, DatasetEntry, known, known_shape, known_test_examples, known_value_bytes
+from fog_learning.data.label_warnings import doubts
 from fog_learning.data.npz import load_npz
 from fog_learning.data.partition import check_partition, partition
 from fog_learning.data.parts import no_labels, visible
-from fog_learning.data.shipped import load_diabetes, load_digits
+from fog_learning.data.sklearn_sets import load_diabetes, load_digits
 from fog_learning.data.tables import load_csv
 from fog_learning.data.windows import load_windows
 

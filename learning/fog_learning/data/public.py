@@ -8,10 +8,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from fog_learning.data import load_dataset, places
-from fog_learning.data.asked import load_asked
 from fog_learning.data.base import Columns, DataError, Dataset
 from fog_learning.data.idx import load_idx
 from fog_learning.data.parts import visible
+from fog_learning.data.prediction_inputs import load_asked
 from fog_learning.data.streams import stream
 
 if TYPE_CHECKING:

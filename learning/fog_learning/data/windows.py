@@ -13,12 +13,12 @@ import msgspec
 from fog_common.wire.inputs import ColumnKind
 from fog_common.wire.windows import Windowing
 from fog_learning.data.arrays import exact_dtype
-from fog_learning.data.asked_tables import Asked
 from fog_learning.data.base import Columns, DataError, Dataset, Unclear
 from fog_learning.data.by_time import split_by_time
 from fog_learning.data.choice import id_column, label_column, listed, named_places, without_labels
 from fog_learning.data.labels import Labels, natural, numbered, word
 from fog_learning.data.parts import HOLDOUT
+from fog_learning.data.prediction_tables import Asked
 from fog_learning.data.series import SEE, Series, moment, series_of
 from fog_learning.data.table_files import table_files
 from fog_learning.data.table_reader import Column, Table, TableFiles, open_table

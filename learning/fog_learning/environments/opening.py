@@ -9,10 +9,9 @@ from importlib.util import find_spec
 from typing import Any, assert_never
 
 from fog_common.errors import ConfigError, Refused
-from fog_learning.environments.base import Environment
+from fog_learning.environments.base import Environment, JointAgent
 from fog_learning.environments.blocks import CompetingLinks
 from fog_learning.environments.checked import CheckedEnvironment, raised
-from fog_learning.environments.joined import JointAgent
 from fog_learning.environments.settings import BlocksSettings, EnvironmentSettings, GymnasiumSettings, OwnEnvironmentSettings, PettingZooSettings
 from fog_learning.environments.spaces import Spaces
 from fog_learning.environments.uav import UavField

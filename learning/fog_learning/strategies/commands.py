@@ -9,23 +9,86 @@
 | server_opt | weights, mean, m?, v?          | kind, lr, beta1, beta2, eps, round            | weights, m, v?  |               |
 | aggregate  | weights, mean, state?, add0? … | round, count, examples, updates, n0 …         | weights, state? |               |
 
-`accumulate_all` adds a batch of updates, with inputs as of `combine` (fog_learning.strategies.batching).
+`accumulate_all` adds a batch of updates, with inputs as of `combine` (fog_learning.strategies.commands).
 like: the weights that the aggregating task sent out; without: blocks that the updates lack, separated by commas.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
 
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import Handle, OpNumbers, Ref, Run, Tag
+from fog_common.runtime.machine import Blob, Command, Handle, OpNumbers, Ref, Run, Tag
 from fog_learning.core.round_settings import OptimizerSettings
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.checks import refuse_idle
 from fog_learning.job.sections import JobFile
+
+BATCH: Final = 32
+"""Updates of a batch. A round of at most twice as many has no batches."""
+SMALL_BYTES: Final = 256 * 1024
+"""Size of the largest update that waits for others."""
+
+
+class UpdateBatches(Struct):
+    """Small updates of a large round are added in batches, because the fixed cost of an op exceeds that of adding one of them.
+
+    A batch is added whole or not at all. If it fails, its updates are added one by one, so that only the bad ones are refused, each with its
+    reason.
+
+    Takes the Runs of `commands.take`, whose tags are (name, round, index of the update, …). A batch has these three of its first update.
+    """
+
+    held: list[Run] = field(default_factory=list)
+    running: dict[int, list[Run]] = field(default_factory=dict)
+    """Index in the tag of a running op -> the Runs that it stands for."""
+
+    @property
+    def busy(self) -> bool:
+        """Some updates are neither added nor refused, so that the round cannot close."""
+        return bool(self.held or self.running)
+
+    def add(self, run: Run, members: int) -> list[Command]:
+        """The ops to be run now. members: tasks that take part in the round."""
+        update = run.refs["add"]
+        if members <= 2 * BATCH or run.op != "accumulate" or not isinstance(update, Blob) or update.size > SMALL_BYTES:
+            return [run]
+        self.held.append(run)
+        return self._begin() if len(self.held) >= BATCH else []
+
+    def flush(self) -> list[Command]:
+        """The round is due to close: add the rest, once the running ops have ended."""
+        return self._begin() if self.held and not self.running else []
+
+    def ended(self, index: int) -> bool:
+        """The op with this index has ended; returns whether it was the last one running."""
+        return self.running.pop(index, None) is not None and not self.running
+
+    def singly(self, index: int) -> list[Command]:
+        """The batch with this index has failed."""
+        runs = self.running.pop(index, [])
+        self.running |= {int(run.tag[2]): [run] for run in runs}
+        return [*runs]
+
+    def _begin(self) -> list[Command]:
+        runs, self.held = self.held, []
+        first = runs[0]
+        self.running[int(first.tag[2])] = runs
+        refs = {"sum": first.refs["sum"], "like": first.refs["like"], **{f"add{i}": run.refs["add"] for i, run in enumerate(runs)}}
+        numbers = {"updates": len(runs), "without": first.numbers["without"], **{f"n{i}": run.numbers["n"] for i, run in enumerate(runs)}}
+        return [Run("accumulate_all", refs, first.tag[:3], numbers, first.into)]
+
+
+def add_each(accumulate: Callable[..., tuple[Mapping[str, Any], Any]], total: Any, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> Any:
+    """For a backend: `total` with the updates of a batch. accumulate: that op, as a function of inputs and numbers."""
+    for i in range(int(numbers["updates"])):
+        one = {"sum": total, "add": inputs[f"add{i}"], "like": inputs["like"]}
+        total = accumulate(one, {"n": numbers[f"n{i}"], "without": numbers["without"]})[0]["sum"]
+    return total
 
 
 class ServerStrategy(Struct):

@@ -25,7 +25,7 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.strategies import base
 from fog_learning.strategies.base import Strategy, Updates
-from fog_learning.strategies.batching import add_each
+from fog_learning.strategies.commands import add_each
 from fog_learning.strategies.validation import is_finite, require_fit
 
 

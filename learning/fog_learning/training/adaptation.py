@@ -12,7 +12,7 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.training.backends.tensors import TensorBackend
-from fog_learning.training.supervised import evaluate_rows, slope_of
+from fog_learning.training.local_loop import evaluate_rows, slope_of
 
 ADAPTING: Final = "adapting"
 """Lane of the batches."""

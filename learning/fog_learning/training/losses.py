@@ -15,7 +15,7 @@ from fog_common.runtime.machine import Numbers
 from fog_learning.core.anomaly_scores import MEAN_SCORE, THRESHOLD, scores_part
 from fog_learning.core.evaluation_sums import regression_part
 from fog_learning.models.anomalies import anomaly_scores
-from fog_learning.models.branched import BranchedNetwork
+from fog_learning.models.build import BranchedNetwork
 
 Measure = Callable[[Tensor, Tensor], Tensor]
 """(outputs (B, K), targets (B,) or (B, K)) -> a scalar with a gradient."""

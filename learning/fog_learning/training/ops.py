@@ -1,4 +1,4 @@
-"""Ops of a node that trains on its own data. The loop itself is in fog_learning.training.supervised."""
+"""Ops of a node that trains on its own data. The loop itself is in fog_learning.training.local_loop."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from fog_learning.core.torch_weights import Weights, as_arrays, only
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.strategies.fedavg import on_grid
 from fog_learning.training.backends.tensors import TensorBackend
+from fog_learning.training.local_loop import Slope, check_finite, evaluate_rows, steps_of, train_round
 from fog_learning.training.packed_rows import SharedRows
-from fog_learning.training.supervised import Slope, check_finite, evaluate_rows, steps_of, train_round
 
 
 def evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:

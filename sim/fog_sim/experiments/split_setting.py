@@ -18,7 +18,7 @@ from fog_common.wire.inputs import Inputs
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.costs.cut_codecs import CutType
 from fog_learning.models import resolve_model
-from fog_learning.models.drawn import first_weights
+from fog_learning.models.initial_weights import first_weights
 from fog_learning.serving.export.files import ExportFiles
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.cutting import AUTO, INPUT, NONE

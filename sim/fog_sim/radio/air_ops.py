@@ -23,7 +23,7 @@ from fog_common.runtime.machine import WHOLE
 from fog_learning.core.array_backend import ArrayBackend
 from fog_learning.core.arrays import Array, Arrays, narrowed, widened
 from fog_learning.core.backend import Backend, OpResult
-from fog_learning.strategies.batching import add_each
+from fog_learning.strategies.commands import add_each
 from fog_learning.strategies.fedavg import on_grid
 from fog_sim.radio.superposition import AirChannel, Superposed
 

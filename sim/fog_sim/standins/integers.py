@@ -22,7 +22,7 @@ from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_learning.core.anomaly_scores import scores_part
 from fog_learning.core.evaluation_sums import regression_part
 from fog_learning.job.sections import JobFile
-from fog_learning.strategies.batching import add_each
+from fog_learning.strategies.commands import add_each
 from fog_sim.standins import vertical
 
 MAGIC: Final = b"standin1"

@@ -14,7 +14,7 @@ from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile
-from fog_learning.strategies.batching import add_each
+from fog_learning.strategies.commands import add_each
 from fog_sim.standins.shares_ops import OPS
 
 

@@ -84,7 +84,7 @@ def test_a_node_reports_only_its_own_rows_of_the_shared_backend():
 
 def test_updates_in_batches_give_the_same_weights_sooner(monkeypatch: pytest.MonkeyPatch):
     singly = finished(fleet(11, torch_backend))
-    monkeypatch.setattr("fog_learning.strategies.batching.BATCH", 4)
+    monkeypatch.setattr("fog_learning.strategies.commands.BATCH", 4)
     batched = finished(fleet(11, torch_backend))
     assert batched["digest"] == singly["digest"] and batched["wall_s"] < singly["wall_s"]
 

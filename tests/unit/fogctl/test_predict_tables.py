@@ -14,7 +14,7 @@ from PIL import Image
 
 from fog_common.wire.inputs import InputColumn, Inputs
 from fog_learning.data import Columns, DataError
-from fog_learning.data.asked import load_asked
+from fog_learning.data.prediction_inputs import load_asked
 from support.cli import run
 from support.predicting import asked, refused, result
 

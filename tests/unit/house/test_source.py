@@ -167,7 +167,7 @@ ALLOWED = {
     "fogctl/fogctl/verbs/nodes.py": {"time.gmtime", "time.strftime"},  # formats the end of a certificate
     "learning/fog_learning/data/table_reader/times.py": {"datetime"},  # reads the timestamps in a table
     "learning/fog_learning/data/table_reader/records.py": {"datetime"},  # the durations in a workbook
-    "learning/fog_learning/data/given.py": {"datetime"},  # the timestamps in a DataFrame
+    "learning/fog_learning/data/dataframes.py": {"datetime"},  # the timestamps in a DataFrame
 }
 
 

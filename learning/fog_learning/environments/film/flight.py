@@ -5,8 +5,8 @@ from __future__ import annotations
 from msgspec import Struct
 
 from fog_learning.core.arrays import Array
+from fog_learning.environments.base import JointAgent
 from fog_learning.environments.episodes import ActingPolicy, steps_of
-from fog_learning.environments.joined import JointAgent
 from fog_learning.environments.uav import UavField
 from fog_learning.environments.uav_settings import UavSettings
 

@@ -27,10 +27,9 @@ from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.method import LOSS, RATING, Method, Role, ledger_of
 from fog_learning.core.op_table import rows
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.centralized.center import Center
+from fog_learning.methods.centralized.center import Center, SampleSource
 from fog_learning.methods.centralized.costs import demands, traffic
 from fog_learning.methods.centralized.messages import AskSamples, NoSamples, Plan, Samples
-from fog_learning.methods.centralized.source import SampleSource
 from fog_learning.protocols.evaluator.remote import ModelRated, RateModel
 
 

@@ -13,8 +13,8 @@ from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import Weights
 from fog_learning.training.backends.row_sources import SentRows, as_sent
 from fog_learning.training.backends.tensors import TensorBackend
+from fog_learning.training.local_loop import rates_of, slope_of
 from fog_learning.training.optimizers import STEPS, state_of, update
-from fog_learning.training.supervised import rates_of, slope_of
 
 
 def samples(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:

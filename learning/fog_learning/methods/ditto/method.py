@@ -6,11 +6,12 @@ The protocol is that of `fog_learning.protocols.star`. The ops take and give as 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from fog_common.deprecation import old_names
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.costs.demands import Demands
 from fog_learning.core.job_checks.train_options import idle_in_one_step
@@ -99,3 +100,7 @@ SYNCHRONOUS = replace(
     refuses={"learner": "adds a pull towards the shared model to each gradient of a second model, and a Learner does not show its gradients"},
 )
 METHOD = with_asynchronous(SYNCHRONOUS, TRAIN, EVALUATE)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = old_names(__name__)

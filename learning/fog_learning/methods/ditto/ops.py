@@ -8,8 +8,8 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import as_arrays
 from fog_learning.training.backends.tensors import TensorBackend
+from fog_learning.training.local_loop import check_finite, descend, evaluate_rows, rates_of, seeded, slope_of
 from fog_learning.training.ops import train
-from fog_learning.training.supervised import check_finite, descend, evaluate_rows, rates_of, seeded, slope_of
 
 OWN: Final = "own"
 """Lane of the batches of a node's own model."""

@@ -25,8 +25,7 @@ from fog_learning.job.checks import refuse_idle
 from fog_learning.job.registered import card_learner, registered_model
 from fog_learning.job.sections import JobFile
 from fog_learning.serving.exits.choice import LEAST_ROWS
-from fog_learning.serving.export.limits import EXIT_ROWS, NO_INT8, judged_metric, loss_refusal
-from fog_learning.serving.export.plan import ExportPlan
+from fog_learning.serving.export.plan import EXIT_ROWS, NO_INT8, ExportPlan, judged_metric, loss_refusal
 
 _WITHHOLDS: Final = "withholds evaluation results (policy in its agent's configuration)"
 

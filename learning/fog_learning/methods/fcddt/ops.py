@@ -25,9 +25,22 @@ from fog_learning.core.torch_weights import Weights
 from fog_learning.training.backends.row_sources import as_sent
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.batch_size import evaluation_batch
-from fog_learning.training.passes import Graph, WeightGradients, backward, forward
-from fog_learning.training.segments import evaluated, evaluation_segment, finite, keep_untrained, leaves, packed, stepped, trained, unpacked
-from fog_learning.training.supervised import scores_of
+from fog_learning.training.local_loop import scores_of
+from fog_learning.training.segments import (
+    Graph,
+    WeightGradients,
+    backward,
+    evaluated,
+    evaluation_segment,
+    finite,
+    forward,
+    keep_untrained,
+    leaves,
+    packed,
+    stepped,
+    trained,
+    unpacked,
+)
 
 
 class CutPlan(Protocol):

@@ -13,8 +13,8 @@ from torch import Tensor
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.training.backends.tensors import TensorBackend
+from fog_learning.training.local_loop import Gradients, slope_of, steps_of
 from fog_learning.training.ops import train
-from fog_learning.training.supervised import Gradients, slope_of, steps_of
 
 OUTER: Final = "outer"
 CURVED: Final = "curved"

@@ -18,10 +18,10 @@ from fog_common.wire.split import SplitState
 from fog_common.wire.text import printable
 from fog_learning.core.costs.cut_codecs import cut_name
 from fog_learning.methods.serve.backlog import Admitted
+from fog_learning.methods.serve.chains import EntryWay, Ways
 from fog_learning.methods.serve.entry import EntryTask
 from fog_learning.methods.serve.parts import TAG, BlockSpan, NodeParts
 from fog_learning.methods.serve.prober import PINGS, Prober
-from fog_learning.methods.serve.ways import EntryWay, Ways
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferRefusal, InferRequest, InferTensor, InferTensors, RefusalReason
 from fog_learning.serving.inference.ops import Advance
 from fog_learning.serving.inference.passing import (

@@ -64,8 +64,7 @@ from fog_learning.protocols.star.messages import (
     branch_of,
 )
 from fog_learning.protocols.star.trainers import Trainers
-from fog_learning.strategies.batching import UpdateBatches
-from fog_learning.strategies.commands import ServerStrategy, few
+from fog_learning.strategies.commands import ServerStrategy, UpdateBatches, few
 
 
 class Counted(Struct):

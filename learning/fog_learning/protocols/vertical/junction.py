@@ -67,7 +67,7 @@ from fog_learning.core.ledger import Ledger
 from fog_learning.core.source_contributions import worth
 from fog_learning.protocols.rounds.alarm import Alarm
 from fog_learning.protocols.rounds.sums import Sums
-from fog_learning.protocols.vertical.member import GRAPH, OPT, WEIGHTS
+from fog_learning.protocols.vertical.members import GRAPH, OPT, WEIGHTS
 from fog_learning.protocols.vertical.messages import AtLabel, Backward, Begin, Forward, MeanBranch, Parameters, Return, StepTrouble
 from fog_learning.protocols.vertical.pace import Pace
 

@@ -20,11 +20,9 @@ from fog_learning.job.views import unequal
 from fog_learning.models import MODELS, ModelSpec, Shape, nominal_spec
 from fog_learning.models.sources import JointSpec, branch, seen_shape
 from fog_learning.protocols.vertical.junction import JunctionTask
-from fog_learning.protocols.vertical.member import JUNCTION
+from fog_learning.protocols.vertical.members import JUNCTION, SegmentTask, ViewSource
 from fog_learning.protocols.vertical.messages import AtLabel, Backward, Begin, Forward, MeanBranch, Parameters, Return, StepTrouble
 from fog_learning.protocols.vertical.pace import Pace
-from fog_learning.protocols.vertical.segment import SegmentTask
-from fog_learning.protocols.vertical.source import ViewSource
 
 MESSAGES = (Return, AtLabel, Begin, Forward, Backward, Parameters, MeanBranch, StepTrouble)
 

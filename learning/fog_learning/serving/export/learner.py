@@ -44,7 +44,7 @@ def learner_files(backend: ExportBackend, source: bytes) -> ExportFiles:
 def _traced(backend: ExportBackend, source: bytes) -> tuple[ModelProto, Mapping[str, Array], dict[str, Any]]:
     """(the model, and what `tracing.trace` returns)."""
     with tempfile.TemporaryDirectory() as folder, closing(backend.learner_process()) as process:
-        _, facts = process.call_function("fog_learning.training.restoring:describe", {})
+        _, facts = process.call_function("fog_learning.training.learner:describe", {})
         if not facts["has_module"]:
             raise ConfigError(
                 "the Learner has no method module(weights), so there is nothing to export; add it with example_input() and train again, "

@@ -25,7 +25,7 @@ from fog_learning.serving.export.evaluation import exit_scores, lost, metrics, o
 from fog_learning.serving.export.files import ExportFiles, model_files
 from fog_learning.serving.export.graph import BlockModel
 from fog_learning.serving.export.learner import learner_files
-from fog_learning.serving.export.limits import EXIT_ROWS, LEAST_CALIBRATION_ROWS
+from fog_learning.serving.export.plan import EXIT_ROWS, LEAST_CALIBRATION_ROWS
 from fog_learning.serving.export.precision import with_float16, with_int8
 from fog_learning.serving.export.result import result_model
 from fog_learning.serving.export.sample_inputs import exit_rows, model_rows

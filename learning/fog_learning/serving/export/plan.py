@@ -1,15 +1,46 @@
-"""The `method` section of a job that exports a model. Pure."""
+"""The `method` section of a job that exports a model, and the limits that every export must meet. Pure."""
 
 from __future__ import annotations
 
-from typing import Annotated
+from collections.abc import Mapping
+from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
 from fog_common.ids import Id
+from fog_common.wire.serving import Precision
 from fog_learning.job.views import Transform, View
 from fog_learning.serving.exits.choice import LEAST_ROWS
-from fog_learning.serving.export.limits import LEAST_CALIBRATION_ROWS
+
+MOST_LOST: Final = 0.01
+"""Of accuracy, or of r2 for a regression: one point."""
+LEAST_HELD_OUT_ROWS: Final = 100
+"""For int8. With fewer, a single row is more than a point."""
+LEAST_CALIBRATION_ROWS: Final = 100
+"""The ranges in an int8 file would tell too much about each of fewer rows."""
+EXIT_ROWS: Final = "exit_rows"
+"""Among the numbers of a conversion: the rows of its table of side heads; 0: the model has such heads, and the node too few rows."""
+NO_INT8: Final = "int8 needs rows to calibrate and evaluate it, which only the Learner can read; use float16"
+
+
+def judged_metric(lost: Mapping[str, float]) -> str:
+    """The metric to which MOST_LOST applies; '' without one."""
+    return next((name for name in ("accuracy", "r2") if name in lost), "")
+
+
+def loss_refusal(precision: Precision, lost: Mapping[str, float], rows: int, node: str) -> str:
+    """Why an export that loses so much on so many held-out rows does not count; '' if it does."""
+    metric = judged_metric(lost)
+    if precision == "int8" and (rated := rows if metric else 0) < LEAST_HELD_OUT_ROWS:
+        return (
+            f"int8 must be evaluated on at least {LEAST_HELD_OUT_ROWS} held-out examples, but {node} has used {rated}; give it more, or use float16"
+        )
+    if metric and not lost[metric] <= MOST_LOST:
+        return (
+            f"{precision} loses {100 * lost[metric]:.2f} points of {metric} on {rows} held-out examples of {node}, more than {100 * MOST_LOST:g}; "
+            "use a higher precision"
+        )
+    return ""
 
 
 class ExportPlan(Struct, frozen=True, forbid_unknown_fields=True):

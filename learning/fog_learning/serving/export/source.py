@@ -19,7 +19,7 @@ from fog_learning.serving.exits.choice import table_problem
 from fog_learning.serving.export.borders import Chain
 from fog_learning.serving.export.files import ExportFiles, checked_file, model_files
 from fog_learning.serving.export.graph import BlockModel, GraphWriter
-from fog_learning.serving.export.limits import loss_refusal
+from fog_learning.serving.export.plan import loss_refusal
 from fog_learning.serving.export.pushed import pushed_files
 from fog_learning.serving.export.result import SUBJECT, result_model
 from fog_learning.serving.export.screening import screen

@@ -14,8 +14,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from fog_common.errors import ConfigError
 from fog_common.quiet import quiet_export
-from fog_learning.training.learner import Arrays, Learner
-from fog_learning.training.restoring import whole_model
+from fog_learning.training.learner import Arrays, Learner, whole_model
 
 TRACED_ROWS: Final = 2
 """Torch would take a batch of one row for a constant."""

@@ -23,8 +23,7 @@ from fog_learning.core.model_card import check_base
 from fog_learning.job.registered import card_learner
 from fog_learning.models import is_allowed
 from fog_learning.training.child import Mistake, build_learner, is_own_file
-from fog_learning.training.learner import Context, Learner
-from fog_learning.training.restoring import describe, whole_model
+from fog_learning.training.learner import Context, Learner, describe, whole_model
 
 
 class _LocalContext(Context):

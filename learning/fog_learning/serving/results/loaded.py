@@ -31,7 +31,7 @@ from fog_learning.core.model_card import (
     source_inputs,
 )
 from fog_learning.core.torch_weights import Weights, as_arrays, as_weights, decode
-from fog_learning.data.given import encoded_columns
+from fog_learning.data.dataframes import encoded_columns
 from fog_learning.job.weights import local_name
 from fog_learning.models import is_allowed, resolve_model
 from fog_learning.models.anomalies import anomaly_scores

@@ -25,8 +25,8 @@ from fog_learning.core.registry import method_of
 from fog_learning.data import NoData, load_dataset
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec, Shape, is_own, model_name
-from fog_learning.models.drawn import first_weights
 from fog_learning.models.groups import GROUP
+from fog_learning.models.initial_weights import first_weights
 from fog_learning.training.backends.base_weights import StoredWeights, fitted, load_weights
 from fog_learning.training.backends.frozen import NO_BASE, frozen_base, may_have_base, without
 from fog_learning.training.backends.outline import SAY_SHAPE, encoded_spec, job_dataset, method_problems, model_spec

@@ -27,7 +27,7 @@ from fog_learning.core.registry import method_of, plan_of
 from fog_learning.core.torch_weights import NAMES
 from fog_learning.data import DataError, Dataset, NoData
 from fog_learning.data.columns import UNSCALED, too_many_words
-from fog_learning.data.doubts import doubts
+from fog_learning.data.label_warnings import doubts
 from fog_learning.data.public import public_digest
 from fog_learning.job.sections import Data, GivenScale, JobFile
 from fog_learning.job.views import unequal

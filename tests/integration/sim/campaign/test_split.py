@@ -8,8 +8,8 @@ import pytest
 
 from fog_coordinator.serving import helpers
 from fog_coordinator.serving.chooser import CutChooser
+from fog_learning.methods.serve.chains import Ways
 from fog_learning.methods.serve.parts import NodeParts
-from fog_learning.methods.serve.ways import Ways
 from fog_learning.serving.inference.passing import OPEN, RowEnds
 from fog_sim.campaign import chaos, serving, split
 from fog_sim.faults import Fault, Schedule

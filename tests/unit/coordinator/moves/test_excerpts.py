@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Peer
-from fog_common.runtime.table import Table
+from fog_common.runtime.placement_table import Table
 from fog_common.transfer.endpoint import Address
 from fog_common.wire.messages import Desired, Placement, encode
 from fog_coordinator.moves.contacts import Contacts

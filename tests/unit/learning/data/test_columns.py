@@ -18,8 +18,8 @@ from fog_coordinator.lifecycle.consistency import _misfit_examples, _unequal_for
 from fog_learning.core.job_reader import job_from
 from fog_learning.data import DataError, Dataset, load_dataset
 from fog_learning.data.columns import fleet_vocabulary, kinds_of, widened
+from fog_learning.data.dataframes import encoded_columns
 from fog_learning.data.encoding import encoded_rows
-from fog_learning.data.given import encoded_columns
 from fog_learning.data.moments import examples_of
 from fog_learning.data.scaling import inputs_of
 from fog_learning.job.sections import Data, JobFile

@@ -8,7 +8,7 @@ import pytest
 
 from fog_common.wire.inputs import InputColumn
 from fog_learning.data import Columns, DataError, Dataset
-from fog_learning.data.asked import load_asked
+from fog_learning.data.prediction_inputs import load_asked
 from fog_learning.data.tables import load_csv, table_by_place
 from fog_learning.job.table_format import TableFormat
 from fogctl.request_rows import table_format

@@ -17,10 +17,10 @@ from fog_coordinator.lifecycle.consistency import _misfit_examples, _unequal_for
 from fog_coordinator.serving.candidate import _changes
 from fog_learning.core.job_reader import job_from
 from fog_learning.data import Columns, DataError, Dataset, load_dataset, windows
-from fog_learning.data.asked import Asked, load_asked
 from fog_learning.data.by_time import split_by_time
 from fog_learning.data.exit_holdout import exit_split
 from fog_learning.data.moments import examples_of
+from fog_learning.data.prediction_inputs import Asked, load_asked
 from fog_learning.data.scaling import inputs_of
 from support.serving import SIGNATURE
 

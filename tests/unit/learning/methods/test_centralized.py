@@ -11,9 +11,8 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.runtime.machine import Blob, Command, Delivered, Event, Finish, Joined, Peer, Run, Save, Send, Started
 from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import Data, Evaluation, JobFile, Partition, Privacy, Stragglers, Train
-from fog_learning.methods.centralized.center import Center
+from fog_learning.methods.centralized.center import Center, SampleSource
 from fog_learning.methods.centralized.messages import AskSamples, NoSamples, Samples
-from fog_learning.methods.centralized.source import SampleSource
 from fog_learning.training.backends.torch import TorchBackend
 from support.few import few
 from support.inline import Inline

@@ -9,8 +9,8 @@ import pytest
 
 from fog_common.errors import ConfigError, OpError
 from fog_common.runtime.machine import Blob, Cast, Close, Command, Delivered, Event, Finish, Handle, Joined, Left, Peer, Ran, Run, Send, Started
+from fog_common.runtime.ref_traversal import refs_in
 from fog_common.runtime.slots import Slots
-from fog_common.runtime.walk import refs_in
 from fog_learning.core.ledger import Ledger
 from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import Evaluation, JobFile, Stragglers, Train

@@ -14,7 +14,7 @@ from fog_common.runtime.machine import Delivered
 from fog_common.runtime.requests import Deployed
 from fog_common.wire.serving import Deployment, Release
 from fog_common.wire.split import NodeSplit, SegmentChain
-from fog_learning.methods.serve import segment, split_entry, ways
+from fog_learning.methods.serve import chains, segment, split_entry
 from fog_learning.serving.inference.messages import InferRefusal
 from fog_learning.serving.inference.passing import FLIGHTS, WHOLE, Declined, LinkPing, LinkPong, Onward, PackedRows, RowEnds, Scores
 from support.chain import BLOCKS, CHAIN, ENTRY, FIRST, LAST, SPARE, HandChain, answers, rows_request
@@ -142,7 +142,7 @@ def test_nan_and_infinity_cost_only_their_own_request() -> None:
 @pytest.fixture
 def small_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     """A message holds the first activations of ten rows."""
-    for module in (ways, segment, split_entry):
+    for module in (chains, segment, split_entry):
         monkeypatch.setattr(module, "MAX_TENSOR_BYTES", 4100)
 
 

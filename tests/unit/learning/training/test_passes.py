@@ -8,7 +8,7 @@ from torch import nn
 
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.torch import TorchBackend
-from fog_learning.training.passes import backward, forward
+from fog_learning.training.segments import backward, forward
 
 
 @pytest.mark.parametrize("halve", [False, True])

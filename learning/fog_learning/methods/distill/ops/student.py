@@ -24,7 +24,7 @@ from fog_learning.strategies.fedavg import on_grid
 from fog_learning.training.backends.row_sources import Examples
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.batch_size import evaluation_batch
-from fog_learning.training.supervised import descend
+from fog_learning.training.local_loop import descend
 
 TOLD: Final = "#told"
 TOLD_FOR: Final = "#told_for"

@@ -20,7 +20,7 @@ from fog_learning.methods.fmtl.ops.relations import with_last_layer
 from fog_learning.training.backends.row_sources import Examples
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.batch_size import evaluation_batch
-from fog_learning.training.supervised import evaluate_rows
+from fog_learning.training.local_loop import evaluate_rows
 
 
 def ascend_duals(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:

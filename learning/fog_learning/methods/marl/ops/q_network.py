@@ -23,7 +23,7 @@ from fog_learning.methods.marl.ops.payloads import action_type, unpacked
 from fog_learning.methods.marl.ops.practice import Practice
 from fog_learning.methods.marl.ops.replay import Lived
 from fog_learning.methods.marl.plan import TeamPlan, team_plan
-from fog_learning.training import passes
+from fog_learning.training import segments
 from fog_learning.training.backends.dense import DenseNetwork
 from fog_learning.training.backends.tensors import TensorBackend
 
@@ -44,7 +44,7 @@ class QNetwork:
     def values(self, seen: Tensor) -> Tensor:
         """(B, actions), without a graph."""
         if self._dense is None:
-            self._values = passes.forward(self._backend, self._module, self._tensors, seen).output
+            self._values = segments.forward(self._backend, self._module, self._tensors, seen).output
             return self._values.detach()
         self._values, self._inputs = self._dense.forward(seen)
         return self._values
@@ -53,7 +53,7 @@ class QNetwork:
         """Of the last `values`, in the order of `trained`. slopes: dloss/dq of these actions, (B, 1) each."""
         slope = torch.zeros_like(self._values).scatter_add_(1, actions, slopes)
         if self._dense is None:
-            return [*passes.backward(passes.Graph(self._values, self._trained), self._values, slope)[1].take().values()]
+            return [*segments.backward(segments.Graph(self._values, self._trained), self._values, slope)[1].take().values()]
         by_name = dict(zip(self._names, self._dense.backward(self._inputs, slope), strict=True))
         return [by_name[name] for name in self._trained]
 

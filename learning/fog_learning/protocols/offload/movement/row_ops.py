@@ -20,9 +20,9 @@ from fog_learning.core.torch_weights import Weights
 from fog_learning.data.arrivals import arriving_rows
 from fog_learning.data.streams import stream
 from fog_learning.training.backends.tensors import TensorBackend
+from fog_learning.training.local_loop import descend
 from fog_learning.training.optimizers import state_of
 from fog_learning.training.packed_rows import pack_rows, require_rows, sent_rows
-from fog_learning.training.supervised import descend
 
 FROM = "from"
 """Beginning of the names of parcels."""

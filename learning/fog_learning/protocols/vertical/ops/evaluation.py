@@ -20,8 +20,8 @@ from fog_learning.core.torch_weights import Weights
 from fog_learning.protocols.vertical.ops.training import COLUMNS, TARGET_SCALE, branch_of, joint_of, segment_of, slots_of
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.batch_size import evaluation_batch
+from fog_learning.training.local_loop import scores_of
 from fog_learning.training.segments import evaluated, unpacked
-from fog_learning.training.supervised import scores_of
 
 
 def joint_rate(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:

@@ -36,8 +36,20 @@ from fog_learning.training.backends.row_sources import as_sent
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.batch_size import evaluation_batch
 from fog_learning.training.optimizers import state_of
-from fog_learning.training.passes import Graph, WeightGradients, backward, forward
-from fog_learning.training.segments import evaluated, finite, keep_untrained, leaves, packed, stepped, trained, unpacked
+from fog_learning.training.segments import (
+    Graph,
+    WeightGradients,
+    backward,
+    evaluated,
+    finite,
+    forward,
+    keep_untrained,
+    leaves,
+    packed,
+    stepped,
+    trained,
+    unpacked,
+)
 
 COLUMNS: Final = "junction.columns."
 """Prefix of the junction layer's columns of a slot."""

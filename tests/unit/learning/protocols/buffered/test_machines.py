@@ -32,8 +32,8 @@ from fog_common.runtime.machine import (
     WakeAt,
     Woke,
 )
+from fog_common.runtime.ref_traversal import refs_in
 from fog_common.runtime.slots import Slots
-from fog_common.runtime.walk import refs_in
 from fog_learning.compression.channel import CompressedClientChannel
 from fog_learning.compression.error_feedback import Residual
 from fog_learning.compression.follower import Follower

@@ -11,7 +11,7 @@ from fog_common.runtime.machine import Blob, Delivered, Event, Failed, Ran, Run,
 from fog_learning.core.arrays import Arrays
 from fog_learning.job.sections import Stragglers
 from fog_learning.protocols.star.server import Server
-from fog_learning.strategies.batching import SMALL_BYTES
+from fog_learning.strategies.commands import SMALL_BYTES
 from fog_learning.strategies.fedavg import accumulate_all
 from support.fedavg_steps import opened, peer, update
 

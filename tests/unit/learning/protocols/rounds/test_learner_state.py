@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from fog_common.runtime.machine import Delivered, Handle, Peer, Ran, Ref, Run, Save, Send
-from fog_common.runtime.walk import refs_in
+from fog_common.runtime.ref_traversal import refs_in
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import plan_of
 from fog_learning.protocols.buffered.messages import Base, TurnCall

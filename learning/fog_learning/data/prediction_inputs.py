@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any
 
 from fog_common.wire.inputs import InputColumn
 from fog_learning.data.arrays import check_numbers, for_torch
-from fog_learning.data.asked_tables import Asked, asked_table
 from fog_learning.data.base import Columns, DataError
 from fog_learning.data.choice import listed
 from fog_learning.data.ids import found_ids
 from fog_learning.data.images import IMAGE_SUFFIXES, asked_images
 from fog_learning.data.labels import Labels
 from fog_learning.data.npz import asked_arrays, channels_first
+from fog_learning.data.prediction_tables import Asked, asked_table
 from fog_learning.data.served_columns import fits
 from fog_learning.data.table_files import table_suffix
 from fog_learning.data.table_reader import SUFFIXES
