@@ -72,10 +72,8 @@ MODULES: Final[dict[str, str]] = {
     "fog_learning.methods.needs": "fog_learning.core.costs.demands",
     "fog_learning.methods.rounds": "fog_learning.protocols.rounds.closing",
     "fog_sim.chaos": "fog_sim.campaign.chaos",
-    **{
-        f"fogctl.{name}": f"foglearn.{name}"
-        for name in ("client", "files", "fleet", "following", "inference", "module_source", "result", "settings", "signer", "silence")
-    },
+    **{f"fogctl.{name}": f"foglearn.{name}" for name in ("client", "files", "fleet", "following", "inference", "result", "settings")},
+    **_moved("fogctl", "foglearn", "module_source:registry signer:client silence:client"),
     "fogctl.doctor": "fogctl.verbs.doctor",
     "fogctl.local_fleet": "foglearn.fleet.local_fleet",
     "fogctl.methods": "fogctl.verbs.methods",
@@ -311,7 +309,6 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
         "GROUP METHODS Methods OF_DATA OF_JOBS method_of own_terms plan_of resolve_method rounds_of",
     ),
     "fog_learning.methods.ditto.method.RATE": "fog_learning.methods.ditto.method.EVALUATE",
-    "fog_learning.methods.fedavg.method.ASYNCHRONOUS": "fog_learning.methods.fog.method.ASYNCHRONOUS",
     "fog_learning.methods.fmtl.server.RelatingServer": "fog_learning.methods.fmtl.machines.MultiTaskServer",
     "fog_learning.movement.eras.Eras": "fog_learning.protocols.offload.movement.lost_rows.LostTrainers",
     **_moved(
@@ -360,6 +357,7 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
             "star.descriptor.idle_at_server",
         )
     },
+    **{f"fog_learning.methods.fedavg.method.{name}": Gone("call METHOD.variant(job)") for name in ("ASYNCHRONOUS", "variant")},
 }
 """A name that was renamed, or is not in the module that MODULES gives -> where it is. A module that still exists needs `deprecation.old_names`."""
 

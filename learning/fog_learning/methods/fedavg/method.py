@@ -3,8 +3,11 @@ With the section `rounds` they are those of `fog_learning.protocols.buffered`.""
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from msgspec import Struct
 
+from fog_common.deprecation import old_names
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
 from fog_learning.compression.descriptor import checked_auto
@@ -65,3 +68,7 @@ SYNCHRONOUS = Method(
     summed="train",
 )
 METHOD = with_asynchronous(SYNCHRONOUS)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = old_names(__name__)
