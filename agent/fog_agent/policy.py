@@ -62,8 +62,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     withhold: tuple[Statistic, ...] = ()
     """What the node keeps to itself. `class_counts` withholds the number of samples in each class, and the confusion counts of a federated
     evaluation. `rating` withholds the model's metrics on the node's held-out data (with `evaluation.where: federated` under `fedavg`, `fog`,
-    `gossip` or `network_aware`), so the job's metrics come from the other nodes. `own_model` withholds the node's personalised model, which is
-    written to `models` in the state folder instead. `data_stats` withholds everything that `fogctl data stats` asks for.
+    `gossip`, `fcddt`, `centralized` or `network_aware`), so the job's metrics come from the other nodes. `own_model` withholds the node's
+    personalised model, which is written to `models` in the state folder instead. `data_stats` withholds everything that `fogctl data stats` asks for.
 
     The number of samples, the class names, the training loss and the updates still leave the node, and an update can reveal which classes it was
     trained on.

@@ -272,11 +272,11 @@ class Core:
         return self._fleet_state.out.take()
 
     def keep(self) -> None:
-        """Write all sums down, see Docket.keep."""
+        """Write all sums down, see FleetState.keep."""
         self._fleet_state.keep()
 
     def keep_some(self, now: float) -> None:
-        """Call once a second while metrics are served, see Docket.keep_some."""
+        """Call once a second while metrics are served, see FleetState.keep_some."""
         self._fleet_state.keep_some(now)
 
     # -- requests --------------------------------------------------------------------------

@@ -77,7 +77,7 @@ class JobDisk:
         return shelf
 
     def write(self, record: Record, replica: bool, content: Callable[[str], memoryview | None]) -> None:
-        """As JobStore.write; WireError if a blob is missing."""
+        """As CheckpointStore.write; WireError if a blob is missing."""
         for blob in record.blobs:
             if blob.digest not in self.blobs:
                 held = content(blob.digest)

@@ -55,7 +55,7 @@ def waits(core: Core, now: float, job: Job) -> list[Said]:
         return [Said(f"waiting for nodes: {job.why}", since=job.since)]
     if job.state == QUEUED:
         return [Said(f"queued{' to deliver its model' if job.stop else ''}: {job.why}", since=job.since)]
-    if job.serves:  # it waits for none of its nodes; reading.servers tells of each
+    if job.serves:  # it waits for none of its nodes; api.servers tells of each
         return list(_of_unsent(core, job))
     if job.state == PREPARING:
         return [*_of_unsent(core, job), *_of_preflight(core, now, job)]

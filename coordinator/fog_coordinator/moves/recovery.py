@@ -46,7 +46,7 @@ def newest_label(job: Job, seat: Seat) -> int:
 def recovery(job: Job, seat: Seat, since: float, registry: Registry, rules: Rules) -> Recovery:
     """Recovery of a task whose node is gone since `since`.
 
-    A head may begin anew after `move_after_s`: its members keep the inputs that they gave it. So may the rater, which has no state.
+    A head may begin anew after `move_after_s`: its members keep the inputs that they gave it. So may the evaluator, which has no state.
     Any other task that ran needs a copy of its Save; if none was ever made, it begins anew, a stateful one only after `orphan_after_s`.
     The task of a slot always waits so long, because its log stays on its node.
     """

@@ -120,7 +120,7 @@ class Entry:
         self.reported = False
         """A worker has reported since they were written."""
         self.keep_at = 0.0
-        """Time before which Docket.keep_some does not write them again."""
+        """Time before which FleetState.keep_some does not write them again."""
         self.unsettled: Sequence[Seat] | None = None
         """Seats that were not at rest when the table was last brought up to date; None: unknown."""
         self.indexed: object = None

@@ -1,8 +1,8 @@
 """The numbers of a rating: parts that add up over rows and nodes, and the metrics that follow from them. Pure.
 
 A part holds `examples`, and means over them: `loss`, `accuracy`, and for each target k of a regression `error/k` (squared error), `target/k` and
-`variance/k` (of the target about its own mean in this part). In a job that chooses its metrics (`rounds.metrics`) a part may also hold sums,
-`count/NAME`, and a Learner names its means as it likes. A part of an autoencoder holds `mean_score` and a histogram (`rounds.scores`).
+`variance/k` (of the target about its own mean in this part). In a job that chooses its metrics (`job_metrics`) a part may also hold sums,
+`count/NAME`, and a Learner names its means as it likes. A part of an autoencoder holds `mean_score` and a histogram (`anomaly_scores`).
 """
 
 from __future__ import annotations

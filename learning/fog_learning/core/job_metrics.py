@@ -55,7 +55,7 @@ class JobMetrics(Struct, frozen=True):
         return next(iter(self.named), "accuracy" if "accuracy" in numbers else EVALUATION_LOSS)
 
     def recorded(self, numbers: Numbers) -> Numbers:
-        """Return the numbers of `rating.rated_numbers` for the record of the round: metrics in place of the counts of classes."""
+        """Return the numbers of `evaluation_sums.rated_numbers` for the record of the round: metrics in place of the counts of classes."""
         values, counts = self.values(numbers), counts_of(numbers)
         named = {name: compute(formula, values) if formula else values.get(name) for name, formula in self.named.items()}
         returned = sorted({name for name in (*numbers, *counts) if "/" not in name} - (RESERVED - {EVALUATION_LOSS}))

@@ -520,7 +520,7 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     """The nodes that hold the job's data, one for each slot. They are chosen when the job is submitted."""
     participation: Participation | None = None
     """Client sampling: only some of the nodes train in each round. Set either `fraction` or `count`. The section works with `fedavg`, `fog`,
-    `distill`, `fmtl` and the personalised methods. If it is left out, every node with data trains in every round."""
+    `distill`, `fmtl`, `fcddt`, `network_aware` and the personalised methods. If it is left out, every node with data trains in every round."""
     rounds: Asynchrony | None = None
     """Asynchronous rounds for `fedavg`, `per_fedavg`, `ditto`, `fedper` and `fog` (FedBuff): a round closes as soon as `buffer` updates have
     arrived, and slower nodes or clusters contribute to later rounds. If the section is left out, each round waits for its nodes. `train.rounds` sets

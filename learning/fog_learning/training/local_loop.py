@@ -370,7 +370,7 @@ def descend(
 
 
 def evaluate_rows(backend: TensorBackend, rows: Examples, *weights: Mapping[str, Tensor] | None) -> Numbers:
-    """Evaluate the model on these rows, and return a part in the sense of `rounds.rating`. weights: as in Models.load."""
+    """Evaluate the model on these rows, and return a part in the sense of `evaluation_sums`. weights: as in Models.load."""
     if not len(rows):
         return {EXAMPLES: 0.0}
     loss, outputs, targets = _predict(backend, rows, weights)

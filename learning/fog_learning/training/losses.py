@@ -28,9 +28,9 @@ class Loss:
     total: Measure
     """Sum over the B rows."""
     metrics: tuple[str, ...]
-    """Names of the metrics that `rounds.rating` derives from the scores."""
+    """Names of the metrics that `evaluation_sums` derives from the scores."""
     score: Callable[[Tensor, Tensor], Numbers]
-    """Means over the B > 0 rows, whose outputs and targets have their own unit: a part in the sense of `rounds.rating`."""
+    """Means over the B > 0 rows, whose outputs and targets have their own unit: a part in the sense of `evaluation_sums`."""
     reconstructs: bool = False
     """The targets of `mean` and `total` are the model's inputs, and `score` takes the anomaly scores as its outputs."""
 

@@ -3,7 +3,7 @@
 fd: Jeong et al. 2018, "Communication-efficient on-device machine learning", Algorithm 1. fedmd: Li and Wang 2019, "FedMD", with probabilities in
 place of class scores. dsfl: Itahara et al. 2021, "Distillation-based semi-supervised federated learning", section III.
 
-The protocol is that of `fog_learning.protocols.star`. A call brings a consensus in place of weights, and an update holds outputs (`ops.outputs`):
+The protocol is that of `fog_learning.protocols.star`. A call brings a consensus in place of weights, and an update holds outputs (`ops.consensus`):
 
 | op                   | inputs               | numbers in                      | outputs      | numbers out             |
 |----------------------|----------------------|---------------------------------|--------------|-------------------------|

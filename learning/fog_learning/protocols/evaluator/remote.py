@@ -1,6 +1,6 @@
-"""A root's side of `evaluation.by: data_node`: its op `evaluate` becomes a request to the rater, and the answer the end of that op. Pure.
+"""A root's side of `evaluation.by: data_node`: its op `evaluate` becomes a request to the evaluator, and the answer the end of that op. Pure.
 
-Training never waits for a rating, and the rater cannot end the job: a round whose rating fails, is not credible or takes too long stays without one.
+Training never waits for the evaluator, which cannot end the job: a round whose evaluation fails, is not credible or takes too long stays without one.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Ticket = tuple[Whole, Whole]
 
 
 class RateModel(Struct, frozen=True, tag="RateModel"):
-    """Root -> rater: rate these weights; blocks that they lack come from `own`. A request that comes twice is answered twice."""
+    """Root -> evaluator: evaluate these weights; blocks that they lack come from `own`. A request that comes twice is answered twice."""
 
     ticket: Ticket
     round: Round
@@ -35,7 +35,7 @@ class RateModel(Struct, frozen=True, tag="RateModel"):
 
 
 class ModelRated(Struct, frozen=True, tag="ModelRated"):
-    """Rater -> root. part: as in `rounds.rating`; why: the reason if there is none. Only the answer to the oldest open request counts."""
+    """Evaluator -> root. part: as in `evaluation_sums`; why: the reason if there is none. Only the answer to the oldest open request counts."""
 
     ticket: Ticket
     part: Numbers = field(default_factory=dict)
@@ -54,9 +54,9 @@ class RemoteEvaluation(Struct):
     count: int = 0
     """With `view`: the newest ticket."""
     live: bool = False
-    """The rater is."""
+    """The evaluator is."""
     requests: list[RateModel] = field(default_factory=list)
-    """Open ones, the oldest first; the rater gets one at a time."""
+    """Open ones, the oldest first; the evaluator gets one at a time."""
     since: float = 0.0
     """Job time since which the oldest one waits for its answer."""
     note: str = ""
@@ -64,7 +64,7 @@ class RemoteEvaluation(Struct):
 
     @classmethod
     def of(cls, job: JobFile, root: Peer) -> RemoteEvaluation | None:
-        """None unless the job has a rater."""
+        """None unless the job has an evaluator."""
         return cls(root.task) if job.evaluation.by == "data_node" else None
 
     def around(self, step: Callable[[Event], list[Command]], ledger: Ledger, event: Event, now: float) -> list[Command]:

@@ -4,7 +4,7 @@ local_steps = 1 is FedSGD; prox_mu > 0 is FedProx (Li et al. 2020); server_optim
 al. 2021: the mean's difference to the old weights is the server's gradient); `layers` averages only the named blocks and
 leaves the others to each trainer (as gFL does).
 
-Ops (run by fog_learning.ops; `weights` is a mapping of tensors):
+Ops (listed in fog_learning.core.op_table; `weights` is a mapping of tensors):
 
 | op             | inputs                        | numbers in                                   | outputs             | numbers out             |
 |----------------|-------------------------------|----------------------------------------------|---------------------|-------------------------|

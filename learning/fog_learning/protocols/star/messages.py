@@ -54,7 +54,7 @@ class RoundCall(Struct, frozen=True, tag="Round"):
 class Update(Fading, frozen=True, tag="Update"):
     """Trainer -> sender of the RoundCall. slots: owners of the data in it. numbers: as in `rounds.train_metrics`.
 
-    rating: with `rate`, a part as in `rounds.rating`.
+    rating: with `rate`, a part as in `evaluation_sums`.
     """
 
     round: Round
