@@ -39,6 +39,8 @@ from fog_learning.protocols.buffered.server import BufferServer
 from fog_learning.protocols.buffered.trainer import BufferTrainer
 from fog_learning.protocols.star.server import Server
 from fog_learning.protocols.star.trainer import Trainer
+from fog_learning.protocols.tree.head import ClusterHead
+from fog_learning.protocols.tree.messages import Child
 
 
 class _Old(Struct):
@@ -103,6 +105,7 @@ def _root(root: Root, old: _Old) -> None:
     old.give(root, "weights", "base")
     root.head.size_bytes, root.head.closing.recent = old.state["head"]["size_bytes"], old.state["head"]["recent"]
     root.phase = "rating" if old.state["phase"] == "rating" else "idle"
+    _keep_heads(root.head, old)
     waiting = old.state["unrated"]
     old.fill(
         root.ledger, old.label, [each for each in waiting if each["round"] == old.label], [each for each in waiting if each["round"] < old.label]
@@ -113,7 +116,13 @@ def _root(root: Root, old: _Old) -> None:
 def _aggregator(aggregator: Aggregator, old: _Old) -> None:
     old.give(aggregator, "newest", "base", "basis", "period", "saved")
     aggregator.head.closing.recent = old.state["head"]["recent"]
+    _keep_heads(aggregator.head, old)
     old.drop_open_round()
+
+
+def _keep_heads(head: ClusterHead, old: _Old) -> None:
+    """Keep the members that head clusters, so that the next round waits for one that starts after this task."""
+    head.children = {name: Child("", heads=True) for name in old.state["head"]["children"] if name.startswith("aggregator-")}
 
 
 def _leaf(leaf: Leaf, old: _Old) -> None:

@@ -21,6 +21,7 @@ from fog_agent.node.state import StateDir
 from fog_agent.worker.hosting import current, program_of
 from fog_common.runtime.checkpoints import Codebook
 from fog_common.runtime.closed_rounds import ClosedRounds
+from fog_common.runtime.machine import Peer, Rewound
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.wire.api.shown import shown
 from fog_coordinator.state.quarantine import READERS
@@ -88,6 +89,17 @@ def test_the_checkpoints_open_whole(recording):
             history = decode(stored.machine).get("history", [])
             closed = [*ClosedRounds(MemoryBlobs(), record.rounds).whole(), *(codebook.machine(record).ledger.rated.values() if history else ())]
             assert [(each.round, each.numbers) for each in closed] == [(each["round"], each["numbers"]) for each in history]
+
+
+@pytest.mark.parametrize(("version", "name"), [(1, "fog-d2d"), (2, "fog-d2d")])
+def test_a_root_waits_for_a_cluster_head_that_starts_after_it(recording):
+    job = job_from(recording.job(KILLED).told_spec)
+    codebook = Codebook(program_of(job))
+    stored = max((record for record in recording.checkpoints.values() if record.task == "server"), key=lambda record: record.label)
+    root = codebook.machine(current(job, codebook, stored))
+    roster = (Peer("server", "server", -1, "cloud-1", "", ""), Peer("trainer-2", "trainer", 2, "agent-3", "", "", parent="server"))
+    root.step(Rewound(stored.label, roster), stored.job_now)
+    assert root.waiting(stored.job_now).who == ("aggregator-1-1", "trainer-2")
 
 
 @pytest.mark.parametrize(("version", "name"), [(1, "fedavg"), (2, "sealed")])
