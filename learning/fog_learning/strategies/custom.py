@@ -39,13 +39,9 @@ class Untrained(frozenset[str]):
 def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """weights, state: what the job's strategy makes of `weights`, `mean`, `state` and the updates add0, add1 …, with the next round's config and extras.
 
-    OpError if the strategy raises, or returns what does not fit. repeated: the nodes train several times in a round.
+    OpError if the strategy raises, or returns what does not fit.
     """
     strategy, sent, number = inputs["strategy"], inputs["weights"], int(numbers["round"])
-    if numbers.get("repeated") and extras_of(sent):
-        raise OpError(
-            "method.period: a strategy's extras go to the nodes and back once, but a cluster would train from their answers; remove the key"
-        )
     weights = _read_only(model_of(sent))
     each = [
         replace(one, weights=_read_only(model_of(one.weights)), extras=_read_only(extras_of(one.weights))) for one in fitting(inputs, numbers, sent)
@@ -71,6 +67,16 @@ def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers:
         raise OpError("the strategy's configure and extras must return something in round 1 if they do so later, and only a Learner reads them")
     _require("extras", extras_of(beside), extras_of(sent), "keep the names, shapes and dtypes of round 1")
     return {"weights": Arrays({name: new[name] for name in weights} | beside), **({"state": state} if state else {})}, {}
+
+
+def first_value(strategy: Strategy, weights: Arrays, repeated: bool) -> Arrays:
+    """The first weights, with what travels beside them in round 1. repeated: the nodes train several times in a round, which rules out extras."""
+    beside = beside_model(strategy, weights, Arrays(), 1)
+    if repeated and extras_of(beside):
+        raise OpError(
+            "method.period: a strategy's extras go to the nodes and back once, but a cluster would train from their answers; remove the key"
+        )
+    return Arrays(weights | beside, frozen=True)
 
 
 def beside_model(strategy: Strategy, weights: Arrays, state: Arrays, number: int, configures: bool = False) -> Arrays:

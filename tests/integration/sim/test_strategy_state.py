@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 import pytest
 
-from fog_common.errors import ConfigError, JobFailed
+from fog_common.errors import ConfigError, OpError
 from fog_learning.core.job_reader import job_from
 from fog_sim.campaign import chaos
 from fog_sim.costs import torch_backend
@@ -42,9 +44,12 @@ def test_the_result_is_the_model_alone(keys):
 
 
 @slow
-def test_extras_do_not_survive_rounds_within_a_cluster_and_the_job_says_so():
-    with pytest.raises(JobFailed, match=r"method\.period: a strategy's extras"):
-        run_local(job_from(spec_of(method={"name": "fog", "period": 2}, **TREE)), 3)
+def test_extras_do_not_survive_rounds_within_a_cluster_and_the_job_says_so_before_it_trains():
+    job, reason = job_from(spec_of(method={"name": "fog", "period": 2}, **TREE)), r"method\.period: a strategy's extras"
+    with pytest.raises(ConfigError, match=reason):
+        run_local(job, 3)
+    with closing(torch_backend(job, {}, 3)[0]) as root, pytest.raises(OpError, match=reason):  # a root without a trial in its preflight
+        root.run("init", "server", {}, {})
 
 
 def test_a_strategy_needs_all_blocks_in_every_round():

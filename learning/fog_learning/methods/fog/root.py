@@ -263,7 +263,7 @@ class Root(Alarm, kw_only=True):
         run = strategy.step(self.weights, agreed.weights, ("stepped",), self.ledger.round, len(agreed.slots), agreed.examples, models)
         slots = {f"slot{i}": one.slots.members[0] for i, (_, one) in enumerate(each) if len(one.slots) == 1}
         refs = run.refs if self.base in (None, self.weights) else {**run.refs, "own": self.base}
-        return replace(run, refs=refs, numbers={**run.numbers, **slots, "repeated": int(self.plan.has_blocks)})
+        return replace(run, refs=refs, numbers={**run.numbers, **slots})
 
     def _publish(self, agreed: Agreed, now: float) -> list[Command]:
         """Close the round, once its weights are ready to be sent."""

@@ -339,8 +339,8 @@ class ClusterHead(Struct):
         return tuple(name for name in self.called if (name in self.children or name in self.awaited.until) and name not in given)
 
     def deserted(self) -> bool:
-        """Whether the round is open without a member that could answer. Among chosen ones a refused member counts as none: others can replace it."""
-        return self.phase == "gathering" and not self.answers and not self.missing() and (not self.troubled or self.calling.cohort.chosen is not None)
+        """Whether the round is open without a member that could answer, which includes a round whose updates were all refused."""
+        return self.phase == "gathering" and not self.answers and not self.missing()
 
     def _close_if_ready(self, now: float) -> list[Command]:
         if self.phase != "gathering":

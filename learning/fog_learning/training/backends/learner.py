@@ -23,7 +23,7 @@ from fog_learning.core.job_checks.metrics import missing_metrics
 from fog_learning.core.model_card import short_digest
 from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
-from fog_learning.strategies.custom import BESIDE, Untrained, beside_model, config_of, dtype_beside, extras_of, model_of, returned_beside
+from fog_learning.strategies.custom import BESIDE, Untrained, config_of, dtype_beside, extras_of, first_value, model_of, returned_beside
 from fog_learning.strategies.fedavg import on_grid
 from fog_learning.strategies.validation import is_finite, require_fit
 from fog_learning.training.process import LearnerProcess
@@ -106,7 +106,7 @@ class LearnerBackend:
             given = copy(self)
             given._first = first = self._received(self._model(inputs["first"])) if "first" in inputs else self.first_arrays()
             if "strategy" in inputs:
-                given._first = Arrays(first | beside_model(inputs["strategy"], first, Arrays(), 1), frozen=True)
+                given._first = first_value(inputs["strategy"], first, bool(numbers.get("repeated")))
             return run_plain(given, row, task, {name: value for name, value in inputs.items() if name != "first"}, numbers)
         if row.engine == "plain":
             return run_plain(self, row, task, inputs, numbers)

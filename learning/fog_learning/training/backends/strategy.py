@@ -18,7 +18,7 @@ from fog_common.wire.projects import STRATEGY_BARRED
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.arrays import Arrays as Stored
 from fog_learning.core.backend import Backend, OpResult
-from fog_learning.core.registry import method_of
+from fog_learning.core.registry import plan_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models import is_allowed
 from fog_learning.strategies import custom
@@ -108,7 +108,9 @@ class _WithStrategy:
     """A backend that passes everything on to `inner`, and gives the root's ops the input `strategy`. Arguments as of `with_strategy`."""
 
     def __init__(self, inner: Any, job: JobFile, slots: int, strategy: StrategyProcess | None, trial: bool, on_unfit: Callable[[], None]) -> None:
-        self._inner, self._job, self._method, self._slots = inner, job, method_of(job), slots
+        self._inner, self._job, self._slots = inner, job, slots
+        self._method, plan = plan_of(job)
+        self._repeated: bool = getattr(plan, "has_blocks", False)  # the clusters of fog run rounds of their own
         self._strategy, self._trial, self._on_unfit = strategy, trial, on_unfit
 
     def __getattr__(self, name: str) -> Any:
@@ -138,7 +140,7 @@ class _WithStrategy:
             if self._strategy is None:
                 self._on_unfit()
                 raise OpError("this worker began without the job's strategy")
-            inputs, numbers = {**inputs, "strategy": self._strategy}, {**numbers, "slots": self._slots}
+            inputs, numbers = {**inputs, "strategy": self._strategy}, {**numbers, "slots": self._slots, "repeated": int(self._repeated)}
         result: OpResult = self._inner.run(op, task, inputs, numbers)
         return result
 
@@ -161,7 +163,7 @@ class _WithStrategy:
             sent = Stored({name: array for name, array in self._inner.first_arrays().items() if name not in base})
             moving = [name for name, array in sent.items() if name not in untrained and array.dtype.kind == "f"]
             if self._job.learner is not UNSET:
-                sent |= custom.beside_model(strategy, sent, Stored(), 1)
+                sent = custom.first_value(strategy, sent, self._repeated)
 
             def update() -> Stored:
                 return Stored(sent | {name: np.asarray(sent[name] + random.normal(0, 0.01, sent[name].shape), sent[name].dtype) for name in moving})

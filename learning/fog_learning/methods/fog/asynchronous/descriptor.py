@@ -22,7 +22,7 @@ from fog_learning.core.method import Method
 from fog_learning.job.checks import refuse_idle
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fog.aggregator import Aggregator
-from fog_learning.methods.fog.asynchronous.members import AsyncAggregator, AsyncHead, AsyncLeaf, Uplink
+from fog_learning.methods.fog.asynchronous.members import AsyncAggregator, AsyncLeaf, Uplink
 from fog_learning.methods.fog.asynchronous.messages import ClusterEmpty, ClusterUpdate
 from fog_learning.methods.fog.asynchronous.root import AsyncRoot
 from fog_learning.methods.fog.plan import Plan
@@ -58,10 +58,10 @@ def _below_the_root(job: JobFile) -> JobFile:
 def build(synchronous: Method, job: JobFile, plan: Struct, peer: Peer) -> Machine:
     assert isinstance(plan, Plan)
     if peer.role == SERVER:
-        return AsyncRoot(**asdict(buffered.server(job, plan, peer)), places=Places(peer.task), has_blocks=plan.has_blocks)
+        return AsyncRoot(**asdict(buffered.server(job, plan, peer)), places=Places(peer.task))
     machine = synchronous.build(_below_the_root(job), plan, peer)
     if isinstance(machine, Aggregator):
-        return AsyncAggregator(**asdict(machine) | {"head": AsyncHead(**asdict(machine.head))}, uplink=Uplink.of(job, peer))
+        return AsyncAggregator(**asdict(machine), uplink=Uplink.of(job, peer))
     if isinstance(machine, Leaf):
         return AsyncLeaf(**asdict(machine), uplink=Uplink.of(job, peer), evaluations=TrainerEvaluations.of(job, peer.slot))
     return machine

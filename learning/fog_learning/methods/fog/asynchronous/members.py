@@ -19,7 +19,6 @@ from fog_learning.methods.fog.trainer import Leaf
 from fog_learning.protocols.buffered.evaluation import MOST_OPEN, TrainerEvaluations
 from fog_learning.protocols.buffered.messages import SERVER, CodedTurnCall, EvaluationCall, TurnCall, TurnUpdate
 from fog_learning.protocols.buffered.trainer import BufferTrainer
-from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.messages import Call, Contribution, Line, NoContribution
 
 REMEMBERED: Final = 8
@@ -136,14 +135,7 @@ class Uplink(Struct):
         return ClusterUpdate(update, slots, error)
 
 
-class AsyncHead(ClusterHead):
-    def deserted(self) -> bool:
-        """Also if every update was refused: the root then goes on, and calls this cluster with a later model."""
-        return self.phase == "gathering" and not self.answers and not self.missing()
-
-
 class AsyncAggregator(Aggregator, kw_only=True):
-    head: AsyncHead
     uplink: Uplink
 
     def step(self, event: Event, now: float) -> list[Command]:

@@ -29,8 +29,6 @@ class AsyncRoot(BufferServer, kw_only=True):
     """The members are numbered in the order in which they appear. What the base class calls a slot is such a number here."""
 
     places: Places
-    has_blocks: bool
-    """Some cluster runs several rounds in a turn."""
     members: dict[str, int] = field(default_factory=dict)
     """Task -> its number, for all members so far."""
     online: dict[int, str] = field(default_factory=dict)
@@ -150,7 +148,7 @@ class AsyncRoot(BufferServer, kw_only=True):
             return command
         below = [self.contents[member].slots for member in sorted(arrival.slot for arrival in self._taken)]
         slots = {f"slot{i}": each.members[0] if len(each) == 1 else -1 for i, each in enumerate(below) if f"slot{i}" in command.numbers}
-        return replace(command, numbers={**command.numbers, **slots, "count": sum(map(len, below)), "repeated": int(self.has_blocks)})
+        return replace(command, numbers={**command.numbers, **slots, "count": sum(map(len, below))})
 
     def _record(self, arrivals: list[SlotUpdate], now: float) -> RoundRecord:
         """Count the slots of the round's updates, and name them in its record. If the order has no room for all, it names one of each update."""

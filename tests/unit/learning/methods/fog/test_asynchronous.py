@@ -130,12 +130,12 @@ def test_the_root_refuses_a_training_that_two_clusters_bring():
     assert {each.to for each in closed if isinstance(each, Send)} == {"a0", "a1"}
 
 
-def test_a_strategy_learns_the_number_of_nodes_and_that_clusters_run_several_rounds():
-    rooted = Rooted(job({"period": 2, "mode": "vertical"}, strategy={"import": "mine:Mine"}, aggregation="each"))
+def test_a_strategy_learns_the_number_of_nodes():
+    rooted = Rooted(job({"mode": "vertical"}, strategy={"import": "mine:Mine"}, aggregation="each"))
     rooted.update("a1", 2), rooted.update("a0", 0, 1)
     rooted.root.step(Ran(("checked", 1, 1)), 2.0), rooted.root.step(Ran(("checked", 0, 1)), 2.0)
     (run,) = rooted.root.step(Ran(("advanced", 1), {name: Handle(name) for name in ("weights", "add0", "add1")}), 3.0)
-    assert isinstance(run, Run) and [run.numbers[name] for name in ("count", "slot0", "slot1", "repeated")] == [3, -1, 2, 1]
+    assert isinstance(run, Run) and [run.numbers[name] for name in ("count", "slot0", "slot1")] == [3, -1, 2]
 
 
 def test_the_root_believes_neither_foreign_slots_nor_too_many_examples_nor_a_trainer_below_a_head():

@@ -20,10 +20,10 @@ from fog_common.runtime.machine import (
 )
 from fog_learning.core.registry import resolve_method
 from fog_learning.protocols.tree.messages import Call, Neighbours, PassOn
-from fog_sim.standins.shares_ops import flat, shares
+from fog_sim.standins.shares_ops import OPS, flat, shares
 from support.few import few
 from support.fog_runs import job, run, weights_of
-from support.schedules import Faults
+from support.schedules import Faults, Schedule
 from support.trees import star, tree
 
 # -- a tree that averages upwards is federated averaging -----------------------------------------
@@ -49,6 +49,17 @@ def test_a_vertical_tree_counts_every_slot_once_whatever_crashes(seed: int):
     schedule, finish, watch = run(peers, job(mode="vertical"), seed, faults)
     assert weights_of(schedule, finish) == watch.rounds[3]
     assert sorted(watch.included) == [1, 2, 3]
+
+
+@pytest.mark.parametrize(("mode", "between"), [("vertical", 0), ("vertical", 1), ("d2d", 0)])
+def test_a_cluster_whose_updates_are_all_refused_holds_up_nobody(mode: str, between: int):
+    def train(task, inputs, numbers):
+        outputs, told = OPS["train"](task, inputs, numbers)
+        return outputs, told | ({"examples": 2.0**33} if (numbers["slot"], numbers["round"]) == (0, 2) else {})
+
+    schedule = Schedule(job(mode=mode), 0, OPS | {"train": train}, 0, Faults(duplicate=0.0), peers=tree(1, 2, between=between))
+    assert not schedule.run().why
+    assert [record.numbers["slots"] for record in schedule.seats["root"].history] == [3, 2, 3]
 
 
 def test_a_slow_copy_of_a_call_takes_no_newer_ones_place():
