@@ -64,7 +64,10 @@ def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers:
     state = _arrays("aggregate", state, "left a state")
     beside = beside_model(strategy, new, state, number + 1, configures=CONFIG in sent)
     if CONFIG in beside.keys() - sent.keys() or (beside and len(sent) == len(weights)):
-        raise OpError("the strategy's configure and extras must return something in round 1 if they do so later, and only a Learner reads them")
+        raise OpError(
+            f"the strategy's {'configure' if CONFIG in beside else 'extras'} returned values that cannot reach the nodes: only a Learner reads them, "
+            "and only if round 1 has some too; give the job the section `learner` and return them from round 1 on, or remove the method"
+        )
     _require("extras", extras_of(beside), extras_of(sent), "keep the names, shapes and dtypes of round 1")
     return {"weights": Arrays({name: new[name] for name in weights} | beside), **({"state": state} if state else {})}, {}
 

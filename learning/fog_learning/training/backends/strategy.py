@@ -101,7 +101,8 @@ class StrategyProcess(Strategy):
         names = sorted({each for each, _ in offered})
         hint = f" ({suggest(name, names, 'strategy')})" if names else ""
         lack = f"several packages ({', '.join(targets)}); uninstall all but one" if targets else f"no installed package{hint}; install one"
-        raise Refused(f"{STRATEGY_BARRED}: {name!r} is offered by {lack} (entry points of the group {GROUP})")
+        others = "" if targets else ", or name your own class with strategy.import, or a built-in one with method.server_optimizer or aggregation"
+        raise Refused(f"{STRATEGY_BARRED}: {name!r} is offered by {lack} (entry points of the group {GROUP}){others}")
 
 
 class _WithStrategy:

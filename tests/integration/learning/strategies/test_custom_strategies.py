@@ -86,6 +86,7 @@ def test_a_strategy_reads_each_update_only_if_the_job_keeps_them(tmp_path: Path)
         ({"strategy": {"import": "random:Random"}}, "gave a Random; it must be a subclass of foglearn.Strategy"),
         ({"strategy": {"name": "scaffold"}}, r"`allow_models: \[scaffold\]`"),
         ({"strategy": {"name": "scafold"}}, "'scafold' is offered by no installed package .*scaffold"),
+        ({"strategy": {"name": "fedadam"}}, "with strategy.import, or a built-in one with method.server_optimizer"),
     ],
 )
 def test_the_preflight_names_what_is_wrong(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, changes: dict[str, Any], why: str):
