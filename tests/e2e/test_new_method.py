@@ -22,11 +22,6 @@ from pathlib import Path
 from typing import Annotated, Any, Final
 
 import pytest
-from fog_learning.backend.base import OpResult
-from fog_learning.costs.demands import Demands, Phase
-from fog_learning.methods.base import Headline, Method, Role
-from fog_learning.ops.row import Op, Work
-from fog_learning.rounds.ledger import Ledger
 from msgspec import Meta, Struct, field
 
 from fog_common.runtime.machine import (
@@ -51,8 +46,13 @@ from fog_common.runtime.machine import (
     Started,
     Waiting,
 )
+from fog_learning.backend.base import OpResult
+from fog_learning.costs.demands import Demands, Phase
 from fog_learning.job.sections import Evaluation, JobFile
+from fog_learning.methods.base import Headline, Method, Role
 from fog_learning.models import ModelSpec
+from fog_learning.ops.row import Op, Work
+from fog_learning.rounds.ledger import Ledger
 from support.extension import offer
 from support.few import few
 
@@ -265,6 +265,7 @@ def thrown(number: int, slot: int, darts: int) -> list[int]:
 
 def _tensors(**values: Any) -> Any:
     import torch
+
     from fog_learning.ops.values import Weights
 
     return Weights({name: torch.as_tensor(value, dtype=torch.float64) for name, value in values.items()})

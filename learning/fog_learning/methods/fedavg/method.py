@@ -15,7 +15,7 @@ from fog_learning.core.method import LOSS, RATING, Method, Role
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.buffered.descriptor import with_asynchronous
-from fog_learning.protocols.evaluator import descriptor as rater
+from fog_learning.protocols.evaluator import descriptor as evaluator
 from fog_learning.protocols.offload.sharing import descriptor as sharing
 from fog_learning.protocols.offload.sharing.keeper import RowKeeper
 from fog_learning.protocols.rounds import first_weights
@@ -45,7 +45,7 @@ SYNCHRONOUS = Method(
     title="Federated averaging (FedSGD, FedProx, FedOpt)",
     source="McMahan et al. 2017, Algorithm 1",
     plan=StarSettings,
-    roles=(star.SERVER, Role("trainer", Trainer, bound="slot", talks_to=("server", sharing.ROLE.name)), sharing.ROLE, rater.role("server")),
+    roles=(star.SERVER, Role("trainer", Trainer, bound="slot", talks_to=("server", sharing.ROLE.name)), sharing.ROLE, evaluator.role("server")),
     messages=(*star.MESSAGES, *star.CODED_MESSAGES, *sharing.MESSAGES, *first_weights.MESSAGES),
     ops=(*star.OPS, *compression.OPS, *sharing.OPS),
     root="server",

@@ -52,7 +52,7 @@ from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.methods.fog.root import Root, Senders
 from fog_learning.methods.fog.trainer import Leaf
 from fog_learning.models import MODELS, nominal_spec
-from fog_learning.protocols.evaluator import descriptor as rater
+from fog_learning.protocols.evaluator import descriptor as evaluator
 from fog_learning.protocols.evaluator.descriptor import Evaluator
 from fog_learning.protocols.evaluator.remote import EVALUATOR, RemoteEvaluation
 from fog_learning.protocols.offload.movement import descriptor as movement
@@ -313,14 +313,14 @@ METHOD = Method(
         ),
         Role("planner", FlowPlanner, bound="free", light=True, count=planners, talks_to=("trainer",)),
         sharing.ROLE,
-        rater.role("server"),
+        evaluator.role("server"),
     ),
     messages=(
         *(Call, Lacking, PassOn, Passed, Unserved, Ready, Contribution, NoContribution, Neighbours, Settled, More, Pull, Stuck, Share),
         *(LeanCall, Lagging, ModelWay),
         *movement.MESSAGES,
         *sharing.MESSAGES,
-        *rater.MESSAGES,
+        *evaluator.MESSAGES,
         *first_weights.MESSAGES,
     ),
     ops=(

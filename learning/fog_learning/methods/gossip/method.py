@@ -56,7 +56,7 @@ from fog_learning.methods.gossip.collection import WINDOW
 from fog_learning.methods.gossip.messages import AskModel, Halted, Here, Model, Plan, Report, Silent, Told
 from fog_learning.methods.gossip.observer import Observer
 from fog_learning.methods.gossip.peer import GossipPeer
-from fog_learning.protocols.evaluator import descriptor as rater
+from fog_learning.protocols.evaluator import descriptor as evaluator
 from fog_learning.protocols.evaluator.descriptor import Evaluator
 from fog_learning.protocols.evaluator.remote import EVALUATOR, RemoteEvaluation
 from fog_learning.protocols.rounds.learner_state import LearnerState
@@ -149,9 +149,9 @@ METHOD = Method(
     roles=(
         Role("observer", Observer, bound="free", light=True, stateful=True, copies=WINDOW + 3, talks_to=("peer", EVALUATOR), casts_to=("peer",)),
         Role("peer", GossipPeer, bound="slot", heritable=True, copies=6, talks_to=("peer", "observer"), casts_to=("peer",)),
-        rater.role("observer"),
+        evaluator.role("observer"),
     ),
-    messages=(Here, Silent, Model, Share, Report, Halted, AskModel, Told, *rater.MESSAGES),
+    messages=(Here, Silent, Model, Share, Report, Halted, AskModel, Told, *evaluator.MESSAGES),
     ops=(
         *rows("init", "train", "track", "evaluate", "evaluate_local", "accumulate", "mean"),
         *rows("pair", "mix", "settle", "sketch", "spread", "first_reference", "public_pair", "public_mix"),

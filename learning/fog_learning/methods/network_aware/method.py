@@ -20,7 +20,7 @@ from fog_learning.job.checks import refuse_idle
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.network_aware.machines import OffloadingServer, OffloadingTrainer
-from fog_learning.protocols.evaluator import descriptor as rater
+from fog_learning.protocols.evaluator import descriptor as evaluator
 from fog_learning.protocols.offload.movement.descriptor import COST, MESSAGES, OPS, Movement, RowPlan, check_movement, may_have
 from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
 from fog_learning.protocols.offload.movement.planner import FlowPlanner
@@ -92,7 +92,7 @@ METHOD = Method(
         replace(star.SERVER, machine=OffloadingServer),
         Role("trainer", OffloadingTrainer, bound="slot", talks_to=("server", "trainer", "planner")),
         Role("planner", FlowPlanner, bound="free", light=True, count=planners, talks_to=("trainer",)),
-        rater.role("server"),
+        evaluator.role("server"),
     ),
     messages=(*star.MESSAGES, *MESSAGES, *star.CODED_MESSAGES),
     ops=(*star.OPS, *OPS, *compression.OPS),

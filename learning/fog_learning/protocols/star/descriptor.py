@@ -50,7 +50,7 @@ from fog_learning.core.op_table import rows
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.evaluator import descriptor as rater
+from fog_learning.protocols.evaluator import descriptor as evaluator
 from fog_learning.protocols.evaluator.descriptor import Evaluator
 from fog_learning.protocols.evaluator.remote import EVALUATOR, RemoteEvaluation
 from fog_learning.protocols.rounds.closing import Closing
@@ -63,7 +63,7 @@ from fog_learning.protocols.star.trainer import Trainer, TrainerOps
 from fog_learning.protocols.star.trainers import Newcomers, Trainers
 from fog_learning.strategies.commands import check_strategy
 
-MESSAGES: Final = (RoundCall, Update, NoUpdate, *rater.MESSAGES)
+MESSAGES: Final = (RoundCall, Update, NoUpdate, *evaluator.MESSAGES)
 CODED_MESSAGES: Final = (CodedCall, CodedUpdate, Behind, CatchUp)
 SERVER: Final = Role("server", Server, bound="free", light=True, stateful=True, talks_to=("trainer", EVALUATOR), casts_to=("trainer",))
 OPS: Final = rows(
