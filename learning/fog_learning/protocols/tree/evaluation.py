@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from math import inf, isfinite
 from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -40,7 +41,10 @@ class EvaluationSums(Struct, frozen=True, omit_defaults=True):
         """Keep what the sender can know of these slots. The metric of a single slot follows from its part."""
         parts = self.parts[: len(slots)]
         if len(slots) > 1 or not parts:
-            return EvaluationSums(parts, {slot: value for slot, value in self.own.items() if slot in slots}, self.metric)
+            least = 0.0 if metrics is UNSET else -inf
+            return EvaluationSums(
+                parts, {slot: value for slot, value in self.own.items() if slot in slots and least <= value and isfinite(value)}, self.metric
+            )
         if metrics is UNSET:
             metric, value = "", first_metric(parts[0])
         else:

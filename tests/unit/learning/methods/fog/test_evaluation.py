@@ -105,3 +105,8 @@ def test_a_member_speaks_only_for_its_own_slots():
         (Slots.of(3), EvaluationSums(({"examples": 1.0, "accuracy": 7.0},))),
     ]
     assert EvaluationSums.total(answers, UNSET).numbers(UNSET) == {"accuracy": 0.25, "own/0": 1.0, "own/1": 0.0}
+
+
+def test_a_head_reports_only_possible_metrics_of_its_own_slots():
+    said = EvaluationSums(own={0: 0.5, 1: float("nan"), 2: -1.0, 3: float("inf"), 9: 0.5})
+    assert EvaluationSums.total([(Slots.of(0, 1, 2, 3), said)], UNSET).own == {0: 0.5}
