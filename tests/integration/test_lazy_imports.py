@@ -90,7 +90,7 @@ def test_the_worker_needs_neither_torch_nor_onnx_and_turns_the_runtimes_telemetr
 
 def test_tables_import_neither_numpy_nor_torch():
     code = (
-        "import sys, fog_learning.data.table_reader, fog_learning.models, fog_learning.data, fog_learning.data.partition, fog_learning.ops\n"
+        "import sys, fog_learning.data.table_reader, fog_learning.models, fog_learning.data, fog_learning.data.partition, fog_learning.core.op_table\n"
         "import fog_sim.standins.integers\n"
         "fog_learning.models.resolve_model({'name': 'vgg16'}, (3, 32, 32), 10)\n"
         "print(*(m for m in ('numpy', 'torch', 'sklearn', 'PIL', 'pyarrow', 'python_calamine') if m in sys.modules))"

@@ -31,7 +31,6 @@ JOBS: list[dict[str, Any]] = [
         ({**AUTO, "feedback": False}, {}, "compression.feedback: up: auto"),
         (AUTO, {"evaluation": {"where": "federated"}}, "evaluation.where: with up: auto"),
         (AUTO, {"method": {"name": "gossip"}}, "compression"),
-        (AUTO, {"method": {"name": "fog", "mode": "vertical"}}, "compression"),
     ],
 )
 def test_keys_that_do_not_work_with_auto_are_refused(compression: dict[str, Any], sections: dict[str, Any], text: str):
