@@ -27,7 +27,7 @@ assert not {"starlette", "uvicorn", "httptools"} & sys.modules.keys()
 
 
 def test_the_daemon_and_the_coordinator_import_no_reader_of_tables():
-    script = "import sys, fog_agent.app, fog_coordinator.app; sys.exit(' '.join({'pyarrow', 'python_calamine'} & {*sys.modules}) or 0)"
+    script = "import sys, fog_agent.app, fog_coordinator.shell.app; sys.exit(' '.join({'pyarrow', 'python_calamine'} & {*sys.modules}) or 0)"
     subprocess.run([sys.executable, "-c", script], check=True)
 
 

@@ -8,7 +8,7 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_learning.methods.fog import coding
+from fog_learning.compression import channel
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.star.trainer import Trainer
@@ -65,5 +65,5 @@ def test_a_root_that_needs_the_learner_is_found(monkeypatch: pytest.MonkeyPatch)
 def test_a_root_that_draws_its_first_model_again_on_another_node_is_found(monkeypatch: pytest.MonkeyPatch):
     lost = Fault(14.0, "power_loss", "cloud-1", 60.0)
     assert not violations("learner-tree-coded", lost, train={"rounds": 6})
-    monkeypatch.setattr(coding, "is_drawn", lambda job: True)
+    monkeypatch.setattr(channel, "is_drawn", lambda job: True)
     assert "server needs the Learner for the op follow_changes" in violations("learner-tree-coded", lost, train={"rounds": 6})
