@@ -93,7 +93,6 @@ MODULES: Final[dict[str, str]] = {
         "saving:checkpoint_queue speed:threads store:checkpoint_store unnamed:core warrant:table_trust",
     ),
     **_moved("fog_common.bus", "fog_common.bus", "bell:line seat:line"),
-    "fog_common.program.redaction": "fog_common.urls",
     **_moved(
         "fog_common.runtime",
         "fog_common.runtime",
@@ -301,6 +300,7 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
     "fog_learning.clusters.head_coding.HeadCoding": "fog_learning.protocols.tree.compressed.CompressedHead",
     "fog_learning.clusters.intake.Vetted": "fog_learning.protocols.tree.intake.Intake",
     "fog_learning.clusters.member_coding.MemberCoding": "fog_learning.protocols.tree.compressed.CompressedMember",
+    "fog_learning.data.doubts.doubts": "fog_learning.data.label_warnings.likely_mistakes",
     "fog_learning.job.learner_checks.with_project": "fog_learning.core.job_checks.learner.with_projects",
     "fog_learning.joint.costs.rated": "fog_learning.protocols.vertical.costs.collects",
     **_moved(

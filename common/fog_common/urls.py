@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 from typing import Final
-from urllib.parse import quote, quote_plus, unquote, unquote_plus
 
 HIDDEN: Final = "***"
 _AFTER_USER: Final = re.compile(r"(?:[\w+.-]+://)?+(?!/)[^:]*:(.+)@", re.DOTALL)
@@ -30,13 +29,3 @@ def without_password(url: str) -> str:
 def secret_spans(url: str) -> list[tuple[int, int]]:
     """(start, end) of each possible password, in order; they may overlap."""
     return sorted(found.span(1) for found in (_AFTER_USER.match(url), _TOKEN_AS_USER.match(url), *_PARAMETER.finditer(url)) if found)
-
-
-def redacted(text: str, url: str) -> str:
-    """A library's text without the passwords of `url`: as written, decoded or encoded, and in the pieces that a parser took for a host or a port."""
-    written = {url[start:end] for start, end in secret_spans(url)}
-    decoded = {decode(secret) for secret in written for decode in (unquote, unquote_plus)}
-    whole = written | decoded | {encode(secret, safe="") for secret in decoded for encode in (quote, quote_plus)}
-    pieces = {piece for secret in written | decoded for piece in re.split(r"[@:/?#&;=\[\]\s]", secret)}
-    patterns = [rf"(?<![^\W_]){re.escape(each)}(?![^\W_])" if len(each) < 6 else re.escape(each) for each in sorted(whole | pieces, key=len) if each]
-    return re.sub("|".join(reversed(patterns)), HIDDEN, text, flags=re.IGNORECASE) if patterns else text

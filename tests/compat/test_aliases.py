@@ -55,6 +55,8 @@ def python(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 def test_every_old_module_gives_the_objects_of_its_successor() -> None:
     for old, new in MODULES.items():
+        parent, _, last = old.rpartition(".")
+        assert not callable(vars(sys.modules.get(parent, sys)).get(last)), f"importing {old} would replace a function of its package"
         with pytest.warns(FutureWarning, match=f"{old} is deprecated; use {new} instead"):
             module = importlib.import_module(old)
         successor = importlib.import_module(new)

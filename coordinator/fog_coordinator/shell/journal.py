@@ -15,7 +15,8 @@ from sqlalchemy.exc import SQLAlchemyError
 from fog_common.errors import ConfigError, FogError
 from fog_common.formats import FORMAT, check_format
 from fog_common.program.disk import is_full
-from fog_common.urls import redacted, without_password
+from fog_common.program.redaction import redacted
+from fog_common.urls import without_password
 from fog_coordinator.models.records import VERSION_COPIES, VERSION_ROWS
 from fog_coordinator.shell.version_copies import VersionCopies
 from fog_coordinator.state import migrations

@@ -19,7 +19,7 @@ from fog_learning.data.base import Columns, DataError, Dataset, NoData
 from fog_learning.data.idx import load_idx
 from fog_learning.data.images import IMAGE_SUFFIXES, images_in, load_folders
 from fog_learning.data.known import DATASETS, DatasetEntry, known, known_shape, known_test_examples, known_value_bytes
-from fog_learning.data.label_warnings import doubts
+from fog_learning.data.label_warnings import likely_mistakes
 from fog_learning.data.npz import load_npz
 from fog_learning.data.partition import check_partition, partition
 from fog_learning.data.parts import no_labels, visible
@@ -119,7 +119,7 @@ def unpacked(place: Path) -> Path:
 
 def _noted(dataset: Dataset) -> Dataset:
     """With sentences about doubtful labels, which come first since a job reports only a few, and about columns from which nothing can be learned."""
-    dataset = replace(dataset, notes=(*found, *dataset.notes)) if (found := doubts(dataset)) else dataset
+    dataset = replace(dataset, notes=(*found, *dataset.notes)) if (found := likely_mistakes(dataset)) else dataset
     x = dataset.train_x
     if x.ndim != 2 or len(x) < 2 or not (constant := (x.min(0) == x.max(0)).nonzero()[0].tolist()):
         return dataset

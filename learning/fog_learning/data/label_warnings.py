@@ -9,7 +9,7 @@ from fog_learning.data.base import Dataset
 from fog_learning.data.choice import listed
 
 
-def doubts(dataset: Dataset) -> tuple[str, ...]:
+def likely_mistakes(dataset: Dataset) -> tuple[str, ...]:
     """Sentences about classes that are probably slips: those that are spelled nearly alike, and those that only the test part has."""
     import numpy as np
 

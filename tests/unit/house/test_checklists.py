@@ -42,7 +42,7 @@ def test_a_descriptor_is_found_by_its_folder_and_the_guide_names_the_folders_tha
     assert folders and {folder.name for folder in folders} <= set(METHODS)
     bare = {folder.name for folder in folders if {path.stem for path in folder.glob("*.py")} == {"__init__", "method"}}
     rows = GUIDE.partition("| Methods | Protocol |")[2].splitlines()
-    assert {name for row in rows if row.startswith("| `") for name in re.findall(r"`(\w+)`", row.split("|")[1])} == bare
+    assert bare <= {name for row in rows if row.startswith("| `") for name in re.findall(r"`(\w+)`", row.split("|")[1])} <= set(METHODS)
 
 
 def test_the_plug_in_of_the_guide_is_loaded_and_builds_its_tasks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

@@ -27,7 +27,7 @@ from fog_learning.core.registry import method_of, plan_of
 from fog_learning.core.torch_weights import NAMES
 from fog_learning.data import DataError, Dataset, NoData
 from fog_learning.data.columns import UNSCALED, too_many_words
-from fog_learning.data.label_warnings import doubts
+from fog_learning.data.label_warnings import likely_mistakes
 from fog_learning.data.public import public_digest
 from fog_learning.job.sections import Data, GivenScale, JobFile
 from fog_learning.job.views import unequal
@@ -286,7 +286,7 @@ def _data_set(backend: TensorBackend, found: Findings, name: str, rows: FileRows
             f"{dataset.classes}"
         )
     if not job.regression and top >= spec.classes:
-        remedy = "; ".join((f"set model.classes: {top + 1} or more", *doubts(dataset)))
+        remedy = "; ".join((f"set model.classes: {top + 1} or more", *likely_mistakes(dataset)))
         problems.append(f"data set {dataset.name} has labels up to {top}, the model has {spec.classes} outputs; {remedy}")
     if (rates or job.evaluation.by == "data_node") and not len(dataset.test_y):
         problems.append(f"data set {dataset.name} has no test part on this node, which evaluates; set evaluation.where: federated")
