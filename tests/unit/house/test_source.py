@@ -9,6 +9,8 @@ import tomllib
 from collections.abc import Iterator
 from typing import Final
 
+import pytest
+
 from fog_learning.core.registry import METHODS
 from support.source import ROOT, circles, deployment, imported, imports, product
 
@@ -185,6 +187,7 @@ def reads(tree: ast.Module) -> set[str]:
     return found
 
 
+@pytest.mark.thorough
 def test_only_the_coordinators_clock_reads_the_wall_clock():
     found = {module.path: read for module in product().values() if (read := reads(module.tree))}
     assert found == ALLOWED
