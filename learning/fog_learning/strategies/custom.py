@@ -7,10 +7,8 @@ Only the backend of a Learner adds them to the first weights, and it takes them 
 from __future__ import annotations
 
 import json
-import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
@@ -39,14 +37,11 @@ class Untrained(frozenset[str]):
 def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """weights, state: what the job's strategy makes of `weights`, `mean`, `state` and the updates add0, add1 …, with the next round's config and extras.
 
-    OpError if the strategy raises, or returns what does not fit.
+    A user's strategy is a StrategyProcess, so it works on copies, and its process has checked the types. OpError if the values do not fit.
     """
-    strategy, sent, number = inputs["strategy"], inputs["weights"], int(numbers["round"])
-    weights = _read_only(model_of(sent))
-    each = [
-        replace(one, weights=_read_only(model_of(one.weights)), extras=_read_only(extras_of(one.weights))) for one in fitting(inputs, numbers, sent)
-    ]
-    mean = Arrays(inputs["mean"], frozen=True).own()
+    strategy, sent, mean, number = inputs["strategy"], inputs["weights"], inputs["mean"], int(numbers["round"])
+    weights, state = model_of(sent), Arrays(inputs.get("state"))
+    each = [replace(one, weights=model_of(one.weights), extras=extras_of(one.weights)) for one in fitting(inputs, numbers, sent)]
     updates = Updates(
         each,
         mean=Update(model_of(mean), float(numbers["examples"]), extras_of(mean)),
@@ -55,13 +50,11 @@ def aggregate(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers:
         slots=int(numbers.get("slots", 0)),
         buffers=frozenset(name for name in weights if name in backend.untrained),
     )
-    state = Arrays(inputs.get("state"), frozen=True).own()
-    new = _arrays("aggregate", _call("aggregate", strategy.aggregate, dict(weights), updates, state))
+    new = Arrays(strategy.aggregate(weights, updates, state))
     for name in new.keys() & weights.keys():
         if new[name].dtype != (dtype := weights[name].dtype):
             new[name] = narrowed(new[name], dtype)
     _require("aggregate", new, weights, "return finite arrays with the names and shapes of `weights`")
-    state = _arrays("aggregate", state, "left a state")
     beside = beside_model(strategy, new, state, number + 1, configures=CONFIG in sent)
     if CONFIG in beside.keys() - sent.keys() or (beside and len(sent) == len(weights)):
         raise OpError(
@@ -84,16 +77,14 @@ def first_value(strategy: Strategy, weights: Arrays, repeated: bool) -> Arrays:
 
 def beside_model(strategy: Strategy, weights: Arrays, state: Arrays, number: int, configures: bool = False) -> Arrays:
     """The tensors that travel beside these weights in round `number`. configures: with a config, even if it is empty."""
-    extras = _arrays("extras", _call("extras", strategy.extras, _read_only(weights), _read_only(state)))
+    extras = strategy.extras(weights, state)
     if bad := next((name for name, array in extras.items() if not is_finite(array)), None):
         raise OpError(f"the strategy's extras returned NaN or infinity in {bad[:80]!r}")
-    beside, config = _named(extras), _call("configure", strategy.configure, number, _read_only(state))
-    if not isinstance(config, Mapping):
-        raise OpError(f"the strategy's configure returned {type(config).__name__}; expected a dict")
+    beside, config = _named(extras), strategy.configure(number, state)
     if config or configures:
         try:
-            text = json.dumps(dict(config), separators=(",", ":"), allow_nan=False, default=lambda value: value.item()).encode()
-        except (AttributeError, TypeError, ValueError):
+            text = json.dumps(dict(config), separators=(",", ":"), allow_nan=False).encode()
+        except ValueError:
             raise OpError("the strategy's configure may return only finite numbers, strings and booleans; send arrays with `extras`") from None
         if len(text) > CONFIG_BYTES:
             raise OpError(f"the strategy's configure returned {len(text)} bytes of JSON, and at most {CONFIG_BYTES} fit; send arrays with `extras`")
@@ -136,40 +127,8 @@ def config_of(value: Mapping[str, Array]) -> dict[str, Any]:
         raise OpError("the strategy's config arrived damaged") from None
 
 
-def _call(name: str, method: Callable[..., Any], *arguments: Any) -> Any:
-    try:
-        return method(*arguments)
-    except OpError:
-        raise
-    except (Exception, SystemExit) as error:
-        frames = traceback.extract_tb(error.__traceback__)
-        frame = next((each for each in reversed(frames) if each.filename == frames[min(1, len(frames) - 1)].filename), frames[-1])
-        raise OpError(
-            f"the strategy's {name} raised {type(error).__name__} at {Path(frame.filename).name}:{frame.lineno}: {str(error)[:400]}"
-        ) from error
-
-
-def _arrays(method: str, value: Any, what: str = "returned a value") -> Arrays:
-    """Copies, so that the user's code holds no memory of ours."""
-    if not isinstance(value, Mapping):
-        raise OpError(f"the strategy's {method} returned {type(value).__name__}; expected a dict of numpy arrays")
-    for name, array in value.items():
-        if not (
-            isinstance(name, str) and name and isinstance(array, np.ndarray | np.generic | float | int) and np.asarray(array).dtype in TYPE_NAMES
-        ):
-            raise OpError(f"the strategy's {method} {what} in which {str(name)[:80]!r} is {type(array).__name__}; expected named arrays of numbers")
-    return Arrays({name: np.array(array, order="C") for name, array in value.items()})
-
-
 def _require(method: str, given: Arrays, like: Mapping[str, Array], hint: str) -> None:
     try:
         require_fit(given, Arrays(like))
     except OpError as error:
         raise OpError(f"the strategy's {method} returned arrays in which {error}; {hint}") from None
-
-
-def _read_only(arrays: Mapping[str, Array]) -> dict[str, Array]:
-    views = {name: array.view() for name, array in arrays.items()}
-    for view in views.values():
-        view.flags.writeable = False
-    return views

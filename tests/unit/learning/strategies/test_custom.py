@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import socket
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -10,8 +12,13 @@ import pytest
 import foglearn
 from fog_common.errors import OpError
 from fog_learning.core.arrays import Arrays
+from fog_learning.core.job_reader import job_from
 from fog_learning.strategies import custom
+from fog_learning.training import pipe
+from fog_learning.training.backends.strategy import StrategyProcess
+from fog_learning.training.strategy_child import StrategyCode
 
+JOB = job_from({"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "strategy": {"import": "mine:Mine"}})
 BACKEND = SimpleNamespace(untrained=custom.Untrained({"seen"}))
 
 
@@ -20,7 +27,25 @@ def model(*values: float) -> Arrays:
 
 
 def strategy_of(aggregate=lambda weights, updates, state: updates.mean(), **methods) -> foglearn.Strategy:
-    return type("Mine", (foglearn.Strategy,), {name: staticmethod(each) for name, each in {"aggregate": aggregate, **methods}.items()})()
+    """Both ends of a Strategy's pipe, in this process."""
+    mine = type("Mine", (foglearn.Strategy,), {name: staticmethod(each) for name, each in {"aggregate": aggregate, **methods}.items()})
+    with patch("sys.argv"):
+        code = StrategyCode({"project": "", "reference": "mine:Mine", "arguments": {}, "seed": 0})
+    code._imported = lambda reference: mine
+
+    def request(name, groups, **values):
+        worker, child = socket.socketpair()
+        with worker, child:
+            pipe.send(worker, values, groups)
+            try:
+                pipe.send(child, *getattr(code, name)(*pipe.receive(child)))
+            except Exception as error:
+                raise OpError(str(error)) from error
+            return pipe.receive(worker)
+
+    strategy = StrategyProcess(JOB, allow_models=["mine"])
+    strategy._process = SimpleNamespace(request=request)
+    return strategy
 
 
 def run(strategy: foglearn.Strategy, numbers=None, **inputs) -> dict[str, Arrays]:
@@ -71,16 +96,18 @@ def test_config_and_extras_go_out_beside_the_model_and_extras_come_back():
 @pytest.mark.parametrize(
     ("methods", "message"),
     [
-        ({"aggregate": lambda weights, updates, state: None}, "aggregate returned NoneType"),
+        ({"aggregate": lambda weights, updates, state: None}, "aggregate gave a NoneType"),
         ({"aggregate": lambda weights, updates, state: {"w": weights["w"]}}, "'seen' is missing"),
         ({"aggregate": lambda weights, updates, state: model(1, 2, 3)}, r"'w' is float32 \(3,\)"),
         ({"aggregate": lambda weights, updates, state: model(1, np.inf)}, "NaN or infinity"),
         ({"aggregate": lambda weights, updates, state: weights["w"].fill(0)}, "read-only"),
         ({"aggregate": lambda weights, updates, state: list(updates)}, "set `aggregation: each`"),
-        ({"aggregate": lambda weights, updates, state: state.update(a="text") or weights}, "left a state in which 'a' is str"),
+        ({"aggregate": lambda weights, updates, state: state.update(a="text") or weights}, "gave str as 'a' in state"),
         ({"configure": lambda round, state: {"lr": 0.1}}, "configure returned values .* only a Learner reads them.* section `learner`"),
         ({"extras": lambda weights, state: {"c": np.zeros(2)}}, "extras returned values that cannot reach the nodes"),
-        ({"configure": lambda round, state: {"a": np.zeros(2)}}, "only finite numbers"),
+        ({"configure": lambda round, state: {"a": np.zeros(2)}}, "configure gave a ndarray as 'a'"),
+        ({"configure": lambda round, state: {"a": np.nan}}, "only finite numbers"),
+        ({"configure": lambda round, state: 0.1}, "configure returned a float"),
         ({"configure": lambda round, state: {"a": "x" * 600}}, "at most 512"),
         ({"extras": lambda weights, state: {"c": np.array(np.nan)}}, "NaN or infinity in 'c'"),
     ],
