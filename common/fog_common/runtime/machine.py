@@ -368,8 +368,8 @@ class Machine(Struct, kw_only=True):
         return None
 
     def figures(self) -> Numbers:
-        """Root task only: numbers of the newest closed round; {} before the first. Pure."""
-        return {}
+        """Root task only: numbers of the newest closed round, by default those of the state's `ledger`; {} before the first. Pure."""
+        return dict(getattr(getattr(self, "ledger", None), "numbers", {}))
 
     def serving(self) -> ServingState | None:
         """None unless the task serves; only then it gets the events of fog_common.runtime.requests. Pure."""

@@ -140,9 +140,6 @@ class Center(Machine):
     def progress(self) -> int:
         return self.ledger.round
 
-    def figures(self) -> Numbers:
-        return self.ledger.numbers
-
     def _meet(self, roster: tuple[Peer, ...]) -> None:
         self.sources = {peer.task: peer.slot for peer in roster if peer.role == "source"}
         self.owners |= {slot: task for task, slot in self.sources.items()}

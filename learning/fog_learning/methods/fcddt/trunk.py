@@ -171,9 +171,6 @@ class Trunk(Machine):
     def progress(self) -> int:
         return min(1 + (self.number - 1) // self.plan.round_steps, self.ledger.rounds)
 
-    def figures(self) -> Numbers:
-        return self.ledger.numbers
-
     def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         """Join front and trunk of the newest checkpoint."""
         if self.local is None or self.trunk is None:

@@ -204,9 +204,6 @@ class Root(Alarm, kw_only=True):
     def progress(self) -> int:
         return self.ledger.shown
 
-    def figures(self) -> Numbers:
-        return self.ledger.numbers
-
     def _is_mine(self, peer: Peer) -> bool:
         return (peer.parent == self.me and peer.role in ("aggregator", "trainer")) or (peer.parent == "" and peer.role == "trainer")
 

@@ -205,9 +205,6 @@ class Observer(Machine):
     def progress(self) -> int:
         return self.round
 
-    def figures(self) -> Numbers:
-        return self.ledger.numbers
-
     def _know(self, roster: tuple[Peer, ...]) -> None:
         self.peers = {peer.task: self._newest(peer.task) for peer in sorted(roster, key=lambda peer: peer.task) if peer.role == "peer"}
         for peer in roster:

@@ -36,7 +36,6 @@ from fog_common.runtime.machine import (
     Joined,
     Left,
     Machine,
-    Numbers,
     Peer,
     Ran,
     Ref,
@@ -145,9 +144,6 @@ class MixerTask(Machine, kw_only=True):
 
     def progress(self) -> int:
         return self.ledger.shown
-
-    def figures(self) -> Numbers:
-        return self.ledger.numbers
 
     def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         if self.plan.meta and not self.earlier[1]:

@@ -357,9 +357,6 @@ class BufferServer(Machine):
     def progress(self) -> int:
         return self.ledger.shown
 
-    def figures(self) -> Numbers:
-        return self.ledger.numbers
-
     # -- trainers --------------------------------------------------------------------------
 
     def _meet(self, roster: tuple[Peer, ...]) -> None:

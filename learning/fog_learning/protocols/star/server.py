@@ -296,9 +296,6 @@ class Server(Machine):
     def progress(self) -> int:
         return self.ledger.shown
 
-    def figures(self) -> Numbers:
-        return self.ledger.numbers
-
     # -- a round opens -----------------------------------------------------------------
 
     def _meet(self, roster: tuple[Peer, ...]) -> None:

@@ -234,9 +234,6 @@ class JunctionTask(Alarm, kw_only=True):
     def progress(self) -> int:
         return min(1 + self.done // self.pace.round_steps, self.pace.rounds)
 
-    def figures(self) -> Numbers:
-        return self.ledger.numbers
-
     def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         """Join the parameters of this segment with those that came last from the others, if they came, and close the last round of this state."""
         segments = sum(name.startswith("segment") for name in self.parameters)
