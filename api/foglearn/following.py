@@ -14,6 +14,7 @@ from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.serving import ServingShown
 from fog_common.wire.api.states import CANCELLED, ENDED, FINISHED, PREPARING, QUEUED
 from fog_common.wire.api.verbs import Body, Question, ReadJob
+from fog_common.wire.text import by_text
 
 POLL_S: Final = 0.5
 PATIENCE_S: Final = 60.0
@@ -91,10 +92,7 @@ def until_answering(
 
 def server_notes(serving: ServingShown) -> list[str]:
     """'pi-1, pi-2: has no onnxruntime', each text once."""
-    nodes: dict[str, list[str]] = {}
-    for server in serving.nodes:
-        nodes.setdefault(server.note, []).append(server.node)
-    return [f"{', '.join(names[:3])}{f' and {len(names) - 3} more' if names[3:] else ''}: {note}" for note, names in nodes.items() if note]
+    return by_text((server.node, server.note) for server in serving.nodes if server.note)
 
 
 def insist(

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from fog_common.wire.api.fleet import Pong
 from fog_common.wire.clocks import AGREE_S, DAY_S, lead_text, utc
+from fog_common.wire.text import listed
 
 HOW: Final = "(`sudo timedatectl set-ntp true`)"
 NAMED: Final = 3
@@ -48,7 +49,7 @@ def compared(pong: Pong, now: float) -> Iterator[Finding]:
         if abs(node_s - right_s) > AGREE_S:
             wrong.setdefault(lead_text(node_s - right_s), []).append(node)
     for text, names in wrong.items():
-        named = ", ".join(names[:NAMED]) + (f" and {len(names) - NAMED} more" if len(names) > NAMED else "")
+        named = listed(names, NAMED)
         found = f"{named}: {text} {'this machine' if right_s else 'the coordinator'}"
         yield Finding("warning", found, f"set the clock there {HOW}: jobs do not need it, but logs and the check of the broker's certificate do")
 

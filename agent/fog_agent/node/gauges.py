@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from fog_agent.config import AgentConfig
 from fog_agent.core import Sample
 from fog_agent.node import probes
-from fog_agent.process.workers import resident_bytes
 from fog_common.energy.meter import Meter
 from fog_common.energy.model import carbon_g
+from fog_common.program.child import resident_bytes
 from fog_common.program.errand import Errand
 from fog_common.wire.messages import WorkerState
 

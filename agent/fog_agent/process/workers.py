@@ -36,7 +36,7 @@ from fog_agent.supervisor import CANNOT_START
 from fog_agent.worker import pipe
 from fog_agent.worker.frames import Assign, State, Stop, WorkerSetup
 from fog_common.program import tether
-from fog_common.program.child import environment
+from fog_common.program.child import environment, resident_bytes
 from fog_common.program.logs import without_stamp
 from fog_common.wire.messages import DesiredJob, WorkerState
 from fog_common.wire.text import printable
@@ -368,12 +368,3 @@ def children(pid: int) -> list[int]:
             if int(Path(stat).read_bytes().rpartition(b")")[2].split()[1]) == pid:
                 found.append(int(Path(stat).parent.name))
     return found
-
-
-def resident_bytes(pid: int) -> int:
-    """Resident memory of a process; 0 if it is gone or this system has no /proc."""
-    try:
-        with open(f"/proc/{pid}/statm") as file:
-            return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except (OSError, IndexError, ValueError):
-        return 0

@@ -1,4 +1,4 @@
-"""Child processes that run Python: their environment, and the CPU time that they spend for this process."""
+"""Child processes that run Python: their environment, their memory, and the CPU time that they spend for this process."""
 
 from __future__ import annotations
 
@@ -30,3 +30,12 @@ def children_time() -> float:
 def process_time() -> float:
     """The CPU seconds of this process and of the children that work for it."""
     return time.process_time() + _children_s[0]
+
+
+def resident_bytes(pid: int) -> int:
+    """Resident memory of a process; 0 if it is gone or this system has no /proc."""
+    try:
+        with open(f"/proc/{pid}/statm") as file:
+            return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    except (OSError, IndexError, ValueError):
+        return 0

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.ids import Id
 from fog_common.wire.findings import BlockReport
+from fog_common.wire.text import listed
 from fog_common.wire.types import FEW, MANY, AnyFloat, Builtins, Names, Task, Text, Whole, Word
 from fog_coordinator.placement.chain import Segment, best_chains
 from fog_coordinator.placement.cost import links_of, messaging_s, step_cost, value
@@ -401,7 +402,7 @@ def _assumed(places: Sequence[Place]) -> tuple[str, ...]:
         for place in places:
             if name in place.assumed:
                 nodes.setdefault(f"{getattr(place, name):g} {unit}", []).append(place.node)
-    return tuple(f"{figure}: {', '.join(names[:6])}{f' and {len(names) - 6} more' if len(names) > 6 else ''}" for figure, names in nodes.items())
+    return tuple(f"{figure}: {listed(names, 6)}" for figure, names in nodes.items())
 
 
 def _free(place: Place) -> tuple[int, str]:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from fog_common.wire.text import gist
+from fog_common.wire.text import listed as listed
 
 LONGEST: Final = 10_000
 """Characters of one text for a person, which may name every node of a large fleet. Rows of the journal with longer ones could not be read."""
@@ -17,11 +18,6 @@ FEW: Final = 3
 
 def cut(text: str) -> str:
     return text if len(text) <= LONGEST else f"{text[:LONGEST]}…"
-
-
-def listed(names: Sequence[str], most: int = 5) -> str:
-    """'pi-1, pi-2 and 10 more'."""
-    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
 
 
 def merged(problems: Iterable[tuple[str, str]]) -> list[str]:

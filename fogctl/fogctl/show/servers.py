@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 from fog_common.wire.api.serving import ServerShown, ServingShown
 from fog_common.wire.serving import Signature
+from fog_common.wire.text import by_text
 from fog_learning.data.served_columns import column_order
 from fogctl.show.output import listing
 from foglearn.following import server_notes
@@ -38,11 +39,7 @@ def _counts(server: ServerShown) -> tuple[str, str]:
 
 def provider_lines(serving: ServingShown) -> list[str]:
     """'pi-1, pi-2: provider cpu', each text once."""
-    nodes: dict[str, list[str]] = {}
-    for server in serving.nodes:
-        if server.provider:
-            nodes.setdefault(provider_text(server.provider, server.provider_note), []).append(server.node)
-    return [f"{', '.join(names[:3])}{f' and {len(names) - 3} more' if names[3:] else ''}: {text}" for text, names in nodes.items()]
+    return by_text((server.node, provider_text(server.provider, server.provider_note)) for server in serving.nodes if server.provider)
 
 
 def provider_text(provider: str, note: str) -> str:

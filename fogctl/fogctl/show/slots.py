@@ -9,6 +9,7 @@ from typing import Final
 from fog_common.wire.api.jobs import JobStatus, RoundShown
 from fog_common.wire.api.slots import SlotShown
 from fog_common.wire.own_models import LACKS
+from fog_common.wire.text import by_text
 from fogctl.show.output import figure_text, label, listing
 
 NAMED: Final = 8
@@ -106,10 +107,7 @@ def evaluated_text(entry: RoundShown) -> str:
 
 def by_reason(reasons: Mapping[str, str]) -> list[str]:
     """'pi-1, pi-2: REASON' for each reason. reasons: by node."""
-    nodes: dict[str, list[str]] = {}
-    for node, reason in reasons.items():
-        nodes.setdefault(reason, []).append(node)
-    return [f"{', '.join(names[:NAMED])}{f' and {len(names) - NAMED} more' * (len(names) > NAMED)}: {why}" for why, names in nodes.items()]
+    return by_text(reasons.items(), NAMED)
 
 
 def participation_rows(status: JobStatus) -> list[tuple[str, str]]:

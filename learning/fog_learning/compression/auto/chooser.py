@@ -14,6 +14,7 @@ from fog_common.energy.hardware import board_of
 from fog_common.facts import NodeLink
 from fog_common.runtime.machine import Measure, Peer
 from fog_common.telemetry.metrics import CodecReason, codec_gauge
+from fog_common.wire.text import listed
 from fog_learning.compression.auto.ladder import ROUNDS, NodeCosts, Pricing, Rung
 from fog_learning.core.costs.codec_sizes import payload_bytes
 from fog_learning.core.costs.demands import value_bytes
@@ -327,7 +328,7 @@ class SchemeChooser(Struct, omit_defaults=True):
         """'ternary 0.01 for pi-3 (100 kB/s): more would lengthen the round' for each scheme and reason, then the modelled round."""
         lines = []
         for (at, reason), group in sorted(self._groups(live).items()):
-            names = ", ".join(each.node for each in group[:NAMED]) + (f" and {len(group) - NAMED} more" if len(group) > NAMED else "")
+            names = listed([each.node for each in group], NAMED)
             rate = f" ({'from ' * (len(group) > 1)}{1e-3 / max(each.gauge.byte_s for each in group):,.0f} kB/s)" if reason == "time" else ""
             lines.append(f"{self.ladder[at]} for {names}{rate}: {WHY[reason]}")
         harshness = self.trend.harshness

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple, get_args
 
 from fog_common.wire.api.data_stats import ColumnStats, DataFinding, DataStats, FindingKind, NodeStats
 from fog_common.wire.data_stats import LEAST_COUNT, MOST_WORDS, NodeFigures
+from fog_common.wire.text import listed as listed
 from fog_common.wire.text import printable
 from fog_learning.data.stats.pooling import Fleet, PooledColumn, is_compared, pooled
 
@@ -66,10 +67,6 @@ def report(data: str, answers: Fleet, limits: Mapping[str, tuple[float, float]],
         nodes=tuple(_node(name, answers.get(name, NodeFigures()), columns) for name in names),
         findings=_findings(remarks, len(names)),
     )
-
-
-def listed(names: Sequence[str], most: int = 5) -> str:
-    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
 
 
 def _node(name: str, figures: NodeFigures, columns: Sequence[PooledColumn]) -> NodeStats:

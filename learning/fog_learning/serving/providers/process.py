@@ -20,6 +20,7 @@ import numpy as np
 
 from fog_common.errors import OpError
 from fog_common.program import child, tether
+from fog_common.program.child import resident_bytes
 from fog_learning.serving.inference.session import Feed
 from fog_learning.serving.providers.comparison import Outputs
 from fog_learning.training import pipe
@@ -154,7 +155,7 @@ class ProviderProcess:
             return "its process has closed the connection"
         if time.monotonic() > due:
             return f"it did not answer within {limit_s:g} s"
-        if most and (used := _resident_bytes(process.pid) + _resident_bytes(os.getpid())) > most:
+        if most and (used := resident_bytes(process.pid) + resident_bytes(os.getpid())) > most:
             return f"it and the worker used {used // 1_000_000} MB, and this node's workers may use {most // 1_000_000} MB (memory_mb)"
         if self._dropped and self._turn.acquire(blocking=False):
             dropped = [self._dropped.pop() for _ in range(len(self._dropped))]
@@ -176,11 +177,3 @@ class RemoteGraph:
     def run(self, outputs: list[str], feed: Feed, awaited: Callable[[], bool] | None = None) -> Outputs | None:
         """See `ask`. Without `awaited` it is a trial, whose errors may quote its made-up inputs."""
         return self.process.ask({"do": "run", "graph": self._number, "outputs": outputs, "trial": awaited is None}, feed, awaited)
-
-
-def _resident_bytes(pid: int) -> int:
-    try:
-        with open(f"/proc/{pid}/statm") as file:
-            return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except OSError:
-        return 0
