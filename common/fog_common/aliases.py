@@ -334,30 +334,34 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
         for name in [
             "buffered.coding.BufferCoding",
             "buffered.coding.TurnCoding",
-            "clusters.coded_messages.slot_of",
-            "compression.descriptor.allowing",
             "methods.fog.coding.InnerCoding",
             "methods.fog.coding.LeafCoding",
             "methods.fog.coding.RootCoding",
             "methods.fog.coding.TreeCodecs",
-            "methods.fog.coding.check_coding",
             "methods.fog.coding.without_models",
             "methods.fog.residuals.TreeReceipts",
+            "star.averaging.averaging",
             "star.server_coding.ServerCoding",
             "star.trainer_coding.TrainerCoding",
         ]
     },
+    "fog_learning.methods.fog.coding.check_coding": "fog_learning.methods.fog.method._check_compression",
     **{
-        f"fog_learning.{name}": Gone("rules and server optimisers are strategies; see foglearn.Strategy and fog_learning.strategies.commands")
-        for name in (
-            "job.aggregation.applied",
-            "ops.combine.clipped",
-            "ops.combine.krum",
-            "star.averaging.averaging",
-            "star.descriptor.idle_at_server",
-        )
+        f"fog_learning.{name}": Kept(f"fog_learning.deprecated.{name.rpartition('.')[2]}", instead)
+        for name, instead in {
+            "buffered.costs.demands": "Method.variant(job).demands",
+            "buffered.descriptor.build": "Method.variant(job).build",
+            "buffered.descriptor.check": "Method.variant(job).check",
+            "clusters.coded_messages.slot_of": "int(key)",
+            "compression.descriptor.allowing": "fog_learning.compression.channel.decode",
+            "job.aggregation.applied": "fog_learning.job.aggregation.tolerated",
+            "methods.fedavg.method.ASYNCHRONOUS": "METHOD.variant(job)",
+            "methods.fedavg.method.variant": "METHOD.variant",
+            "ops.combine.clipped": "foglearn.ClippedMean",
+            "ops.combine.krum": "foglearn.Krum",
+            "star.descriptor.idle_at_server": "plan.idle_optimizer_keys()",
+        }.items()
     },
-    **{f"fog_learning.methods.fedavg.method.{name}": Gone("call METHOD.variant(job)") for name in ("ASYNCHRONOUS", "variant")},
 }
 """A name that was renamed, or is not in the module that MODULES gives -> where it is. A module that still exists needs `deprecation.old_names`."""
 

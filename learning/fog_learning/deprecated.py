@@ -2,13 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
+from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.costs.demands import Demands
 from fog_learning.core.registry import METHODS
+from fog_learning.core.round_settings import StarSettings
+from fog_learning.job.aggregation import tolerated
 from fog_learning.job.sections import JobFile
+from fog_learning.methods.fedavg.method import METHOD, SYNCHRONOUS
 from fog_learning.models import ModelSpec
+from fog_learning.protocols.buffered.descriptor import asynchronous
+from fog_learning.strategies.base import Update, Updates
+from fog_learning.strategies.robust import clipped_shares, krum_shares
 
 Needs = Callable[[JobFile, Any, ModelSpec, int, int], tuple[Demands, ...]]
-NEEDS: Final[dict[str, Needs]] = {name: demands for name in ("fedavg", "centralized", "fcddt") if (demands := METHODS[name].demands)}
+NEEDS: Final[dict[str, Needs]] = {name: needs for name in ("fedavg", "centralized", "fcddt") if (needs := METHODS[name].demands)}
+ASYNCHRONOUS: Final = asynchronous(SYNCHRONOUS)
+build, check, demands, variant = ASYNCHRONOUS.build, ASYNCHRONOUS.check, ASYNCHRONOUS.demands, METHOD.variant
+idle_at_server = StarSettings.idle_optimizer_keys
+
+
+def krum(updates: Sequence[Arrays], like: Arrays, names: Sequence[str], f: int, most: int) -> Array:
+    return krum_shares({name: like[name] for name in names}, Updates([Update(each) for each in updates]), f, most)
+
+
+def clipped(updates: Sequence[Arrays], like: Arrays, names: Sequence[str], n: Array, clip: float) -> Array:
+    return clipped_shares({name: like[name] for name in names}, Updates([*map(Update, updates, n)]), clip)
+
+
+def applied(rule: str, byzantine: int, updates: int) -> tuple[str, int]:
+    return ("median", 0) if (f := tolerated(rule, byzantine, updates)) is None else (rule, f)
+
+
+def allowing(schemes: Iterable[object]) -> str:
+    return ",".join(map(str, schemes))
+
+
+def slot_of(key: str) -> int:
+    return int(key) if key.isascii() and key.isdigit() else -1

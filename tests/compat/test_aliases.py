@@ -13,6 +13,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from msgspec import Struct
 
@@ -156,6 +157,33 @@ def test_the_old_table_of_needs_gives_demands() -> None:
         job = resolved("fog_learning.job.Job")(name="a", method={"name": name}, model={"name": "mlp"})
         assert needs[name] is resolved(f"fog_learning.methods.needs.{name}")
         assert needs[name](job, plan_of(job)[1], resolve_model(job.model, (64,), 10), 4, 100)[0].cycle
+
+
+@quietly
+def test_the_old_functions_of_robust_rules_give_shares() -> None:
+    from fog_learning.job.aggregation import applied
+    from fog_learning.ops.combine import clipped, krum
+
+    like, *updates = ({"w": np.array([w]), "seen": np.array([99.0 * (w == 2)])} for w in (0.0, 1.0, 2.0, 4.0, 8.0, 100.0))
+    assert krum(updates, like, ["w"], 1, 2).tolist() == [0.5, 0.5, 0, 0, 0]
+    assert clipped(updates, like, ["w"], np.array([1.0, 1, 2, 2, 4]), 0.0) == pytest.approx([0.1, 0.1, 0.2, 0.1, 0.016])
+    assert [applied("krum", 0, 5), applied("krum", 2, 5), applied("clipped", 0, 5)] == [("krum", 1), ("median", 0), ("clipped", 0)]
+
+
+@quietly
+def test_the_old_descriptor_of_asynchronous_rounds_takes_its_old_arguments() -> None:
+    from fog_learning.buffered import costs, descriptor
+    from fog_learning.core.job_reader import job_from
+    from fog_learning.core.registry import plan_of
+    from fog_learning.methods.fedavg.method import ASYNCHRONOUS, variant
+    from fog_learning.models import resolve_model
+
+    job = job_from({"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "rounds": {"mode": "async", "buffer": 2}})
+    (method, plan), spec, peer = plan_of(job), resolve_model(job.model, (64,), 10), Peer("t", "trainer", 0, "n", "s", "edge")
+    descriptor.check(job, plan)
+    assert variant(job).roles == ASYNCHRONOUS.roles == method.roles
+    assert descriptor.build(job, plan, peer) == method.build(job, plan, peer)
+    assert costs.demands(job, plan, spec, 4, 100) == method.demands(job, plan, spec, 4, 100)
 
 
 def test_a_peer_has_the_old_names_of_its_link() -> None:

@@ -62,17 +62,7 @@ class Krum(Strategy):
     def aggregate(self, weights: base.Arrays, updates: Updates, state: base.Arrays) -> base.Arrays:
         if (f := tolerated("krum", self.byzantine, len(updates))) is None:
             return _merged(weights, updates)
-        products = np.zeros((len(updates), len(updates)))
-        for change in _changes(weights, updates):
-            products += change @ change.T
-        squares = products.diagonal()
-        with np.errstate(invalid="ignore"):
-            distances = np.nan_to_num(squares[:, None] + squares - 2 * products, nan=np.inf, posinf=np.inf)
-        np.fill_diagonal(distances, -np.inf)  # sorted first, and left out
-        scores = np.sort(distances, axis=1)[:, 1 : len(updates) - f - 1].sum(axis=1)
-        shares, chosen = np.zeros(len(updates)), self._chosen(len(updates), f)
-        shares[np.argsort(scores, kind="stable")[:chosen]] = 1 / chosen
-        return _merged(weights, updates, shares)
+        return _merged(weights, updates, krum_shares(weights, updates, f, self._chosen(len(updates), f)))
 
     def _chosen(self, n: int, f: int) -> int:
         return 1
@@ -94,12 +84,30 @@ class ClippedMean(Strategy):
     needs_each_update = True
 
     def aggregate(self, weights: base.Arrays, updates: Updates, state: base.Arrays) -> base.Arrays:
-        squares, n = np.zeros(len(updates)), np.array([update.examples for update in updates])
-        for change in _changes(weights, updates):
-            squares += np.einsum("uc,uc->u", change, change)
-        norms = np.sqrt(squares)
-        limit = self.clip or float(np.median(norms))
-        return _merged(weights, updates, n / n.sum() * np.minimum(1.0, limit / np.maximum(norms, np.finfo(np.float64).tiny)))
+        return _merged(weights, updates, clipped_shares(weights, updates, self.clip))
+
+
+def krum_shares(weights: base.Arrays, updates: Updates, f: int, chosen: int) -> Array:
+    """Return equal shares for the `chosen` updates with the smallest sum of squared distances to their n - f - 2 nearest, and 0 for the others."""
+    products, shares = np.zeros((len(updates), len(updates))), np.zeros(len(updates))
+    for change in _changes(weights, updates):
+        products += change @ change.T
+    squares = products.diagonal()
+    with np.errstate(invalid="ignore"):
+        distances = np.nan_to_num(squares[:, None] + squares - 2 * products, nan=np.inf, posinf=np.inf)
+    np.fill_diagonal(distances, -np.inf)  # sorted first, and left out
+    scores = np.sort(distances, axis=1)[:, 1 : len(updates) - f - 1].sum(axis=1)
+    shares[np.argsort(scores, kind="stable")[:chosen]] = 1 / chosen
+    return shares
+
+
+def clipped_shares(weights: base.Arrays, updates: Updates, clip: float) -> Array:
+    """Return each update's share of the examples, scaled down where its norm is above `clip`."""
+    squares, n = np.zeros(len(updates)), np.array([update.examples for update in updates])
+    for change in _changes(weights, updates):
+        squares += np.einsum("uc,uc->u", change, change)
+    norms = np.sqrt(squares)
+    return np.asarray(n / n.sum() * np.minimum(1.0, (clip or float(np.median(norms))) / np.maximum(norms, np.finfo(np.float64).tiny)))
 
 
 def combine(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:

@@ -110,7 +110,7 @@ def _robust(backend: OutputBackend, task: str, inputs: dict[str, Any], numbers: 
     return Arrays({OUTPUTS: outputs, COUNT: np.ones(())}), {"median": gives["median"]}
 
 
-def checked(outputs: Array | None, shape: tuple[int, int], dtype: np.dtype[Any], regression: bool) -> Array:
+def checked(outputs: Array | None, shape: tuple[int, int], dtype: np.dtype[Any], regression: bool = False) -> Array:
     """Another node's outputs. OpError unless they have this form, and are finite; probabilities must not be negative."""
     if outputs is None or outputs.shape != shape or outputs.dtype != dtype:
         found = "missing" if outputs is None else f"{outputs.dtype} {outputs.shape}"
