@@ -19,8 +19,8 @@ from fog_common.wire.api.data_stats import DataStats, RelayedStats
 from fog_common.wire.api.verbs import ListNodes, ReadDataStats
 from fog_common.wire.data_stats import LEAST_COUNT, MIN_ROWS, NodeFigures, StatsAsk
 from fog_common.wire.proofs import SealedParcel
-from fog_common.wire.text import printable
-from fog_learning.data.stats.findings import Remark, listed, report
+from fog_common.wire.text import listed, printable
+from fog_learning.data.stats.findings import Remark, report
 from fog_learning.data.stats.pooling import bin_limits
 from fog_learning.job.table_format import TableFormat
 from foglearn.client import Client

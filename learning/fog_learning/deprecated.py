@@ -11,7 +11,6 @@ from fog_learning.core.registry import METHODS
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.aggregation import tolerated
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.fedavg.method import METHOD, SYNCHRONOUS
 from fog_learning.models import ModelSpec
 from fog_learning.protocols.buffered.descriptor import asynchronous
 from fog_learning.strategies.base import Update, Updates
@@ -19,8 +18,8 @@ from fog_learning.strategies.robust import clipped_shares, krum_shares
 
 Needs = Callable[[JobFile, Any, ModelSpec, int, int], tuple[Demands, ...]]
 NEEDS: Final[dict[str, Needs]] = {name: needs for name in ("fedavg", "centralized", "fcddt") if (needs := METHODS[name].demands)}
-ASYNCHRONOUS: Final = asynchronous(SYNCHRONOUS)
-build, check, demands, variant = ASYNCHRONOUS.build, ASYNCHRONOUS.check, ASYNCHRONOUS.demands, METHOD.variant
+ASYNCHRONOUS: Final = asynchronous(METHODS["fedavg"])
+build, check, demands, variant = ASYNCHRONOUS.build, ASYNCHRONOUS.check, ASYNCHRONOUS.demands, METHODS["fedavg"].variant
 idle_at_server = StarSettings.idle_optimizer_keys
 
 

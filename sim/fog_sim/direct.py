@@ -40,7 +40,7 @@ from fog_common.runtime.machine import (
 from fog_common.runtime.ref_traversal import map_refs, refs_in
 from fog_common.runtime.refs import BlobTable, Refs
 from fog_common.runtime.task_log import MemoryLog
-from fog_coordinator.state.troubles import listed
+from fog_common.wire.text import listed
 from fog_learning.core.backend import Backend
 from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile

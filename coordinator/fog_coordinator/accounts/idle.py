@@ -11,10 +11,11 @@ from msgspec import Struct
 from fog_common.runtime.faults import OpFault
 from fog_common.wire.api.states import FAILED, FINISHED
 from fog_common.wire.messages import WorkerState
+from fog_common.wire.text import listed
 from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.state.job_table import Entry
 from fog_coordinator.state.jobs import WorkerEnds
-from fog_coordinator.state.troubles import cut, grouped, listed
+from fog_coordinator.state.troubles import cut, grouped
 from fog_learning.protocols.rounds.closing import needed
 
 CRASH_LOOP: Final = 2

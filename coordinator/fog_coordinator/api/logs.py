@@ -12,12 +12,11 @@ from fog_common.wire.api.logs import WorkerLog
 from fog_common.wire.api.states import ENDED, OFFLINE
 from fog_common.wire.api.verbs import ReadLog, ReadWorkerLog
 from fog_common.wire.logs import PIECE_BYTES, LogCursor
-from fog_common.wire.text import printable
+from fog_common.wire.text import listed, printable
 from fog_coordinator.core import Core
 from fog_coordinator.state.history import LOG_LINES
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
-from fog_coordinator.state.troubles import listed
 
 SILENT_S: Final = 5.0
 """Wait for a node's piece after which the reader is told of it."""

@@ -14,7 +14,7 @@ from fog_common.wire.api.serving import CutShown, ServerShown, ServerState, Serv
 from fog_common.wire.api.states import ENDED, PAUSED, PLACED, WAITING
 from fog_common.wire.serving import ServingState
 from fog_common.wire.split import SegmentChain
-from fog_common.wire.text import printable
+from fog_common.wire.text import listed, printable
 from fog_common.wire.types import LARGEST
 from fog_coordinator.core import Core
 from fog_coordinator.placement.eligible import Refusal, absent, worker_of
@@ -24,7 +24,6 @@ from fog_coordinator.serving.wording import chain_text, rollout_line
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.rules import READY, REFUSED
-from fog_coordinator.state.troubles import listed
 
 MOST_LISTED: Final = 20
 """Nodes of one job in a list of jobs."""

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.states import ENDED, PAUSED, PREPARING, QUEUED, WAITING
 from fog_common.wire.messages import TaskState
-from fog_common.wire.text import gist
+from fog_common.wire.text import gist, listed
 from fog_coordinator.core import Core
 from fog_coordinator.lifecycle.consistency import misfit
 from fog_coordinator.lifecycle.preflight import Lack, preflight
@@ -20,7 +20,7 @@ from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.rules import READY
 from fog_coordinator.state.seats import Seat
-from fog_coordinator.state.troubles import grouped, listed
+from fog_coordinator.state.troubles import grouped
 
 BRIEF_S: Final = 1.0
 """Length up to which a task's wait for another task is not told: in short rounds each heartbeat finds some, long over when they are read."""

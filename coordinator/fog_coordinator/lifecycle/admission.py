@@ -9,6 +9,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.wire.api.states import PREPARING, QUEUED, WAITING
+from fog_common.wire.text import listed
 from fog_coordinator.placement import choice, planner, simple, tree
 from fog_coordinator.placement.eligible import (
     TaskNeeds,
@@ -35,7 +36,7 @@ from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.seats import Seat
-from fog_coordinator.state.troubles import listed, merged
+from fog_coordinator.state.troubles import merged
 from fog_learning.core.method import Method
 from fog_learning.core.registry import rounds_of
 from fog_learning.job.sections import JobFile, job_spec

@@ -27,6 +27,7 @@ from fog_common.runtime.machine import Peer
 from fog_common.wire.api.states import CANCELLED, ENDED, PAUSED, PREPARING, RUNNING, UNKNOWN
 from fog_common.wire.held import JobEnd, Pause
 from fog_common.wire.messages import DesiredJob, Identify, Placement
+from fog_common.wire.text import listed
 from fog_coordinator.accounts.reports import note_saves
 from fog_coordinator.lifecycle.admission import mark_heirs, unadmitted
 from fog_coordinator.lifecycle.consistency import agree
@@ -45,7 +46,6 @@ from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.rules import READY
 from fog_coordinator.state.seats import Seat
-from fog_coordinator.state.troubles import listed
 from fog_learning.core.method import Method
 from fog_learning.core.registry import rounds_of
 from fog_learning.job.sections import JobFile

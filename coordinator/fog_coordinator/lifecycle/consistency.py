@@ -13,12 +13,12 @@ from fog_common.errors import ConfigError
 from fog_common.wire.findings import ClassSet
 from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_common.wire.messages import WorkerState
+from fog_common.wire.text import listed
 from fog_common.wire.types import FEW
 from fog_coordinator.lifecycle.frozen import other_base
 from fog_coordinator.lifecycle.learners import agree_on_learner, misfit_learner, unequal_learners
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
-from fog_coordinator.state.troubles import listed
 from fog_learning.data.columns import kinds_of
 from fog_learning.data.scaling import drowned, inputs_of
 from fog_learning.job.sections import Data

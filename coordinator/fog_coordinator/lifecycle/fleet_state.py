@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.states import ENDED, FINISHED, PAUSED, PLACED
 from fog_common.wire.api.trust import NodeRecord
+from fog_common.wire.text import listed
 from fog_coordinator.accounts.reports import Ending
 from fog_coordinator.models.registry import ModelRegistry
 from fog_coordinator.moves.desired import Desk
@@ -29,7 +30,7 @@ from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.revocations import Revocations
 from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.seal import Seal
-from fog_coordinator.state.troubles import cut, listed
+from fog_coordinator.state.troubles import cut
 
 KEPT_PER_S: Final = 500
 """Nodes, and workers of each job, whose sums are written in a second."""

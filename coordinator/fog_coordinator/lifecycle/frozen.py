@@ -9,10 +9,10 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.wire.messages import WorkerState
+from fog_common.wire.text import listed
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import READY
-from fog_coordinator.state.troubles import listed
 
 SAME_BASE = "write the initial weights with `fogctl models init` and name that file in model.weights"
 

@@ -14,10 +14,10 @@ from msgspec import UNSET
 from fog_common.wire.findings import BlockReport
 from fog_common.wire.inputs import Inputs, LearnerCosts, SharedWeights
 from fog_common.wire.messages import WorkerState
+from fog_common.wire.text import listed
 from fog_common.wire.types import LARGEST
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
-from fog_coordinator.state.troubles import listed
 from fog_learning.core.costs.demands import LIGHT_BYTES, TRAIN
 from fog_learning.core.method import Method
 from fog_learning.core.round_settings import StarSettings

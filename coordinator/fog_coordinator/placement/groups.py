@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from fog_common.wire.text import listed
 from fog_coordinator.state.nodes import Node
-from fog_coordinator.state.troubles import listed
 from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import group_of
 

@@ -10,14 +10,14 @@ from fog_common.errors import Refused
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.rollouts import RolloutPolicy
 from fog_common.wire.serving import ServedColumn, Signature, TensorSpec
-from fog_common.wire.text import printable
+from fog_common.wire.text import listed, printable
 from fog_coordinator.models.registry import ModelRegistry
 from fog_coordinator.placement.eligible import is_there, unfit_for
 from fog_coordinator.serving.state import ServedVersion
 from fog_coordinator.serving.versions import served_version
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
-from fog_coordinator.state.troubles import listed, merged
+from fog_coordinator.state.troubles import merged
 
 
 def checked_candidate(job: Job, version: ModelVersion, policy: RolloutPolicy, models: ModelRegistry, registry: Registry) -> ServedVersion | None:

@@ -9,6 +9,7 @@ from itertools import islice
 from typing import Final
 
 from fog_common.wire.api.states import UNKNOWN
+from fog_common.wire.text import listed
 from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.placement.eligible import is_there
 from fog_coordinator.serving.chooser import CutChooser
@@ -19,7 +20,6 @@ from fog_coordinator.serving.reports import serving_state
 from fog_coordinator.state.job_table import Entry
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.seats import Seat
-from fog_coordinator.state.troubles import listed
 from fog_learning.job.sections import Placing
 
 IN_TURN: Final = 20

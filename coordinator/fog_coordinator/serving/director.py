@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from fog_common.errors import FogError
 from fog_common.telemetry.requests import REQUESTS
 from fog_common.wire.api.states import RUNNING
+from fog_common.wire.text import listed
 from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.placement.eligible import UNHEARD, absent, worker_of
 from fog_coordinator.serving.candidate import checked_candidate
@@ -24,7 +25,7 @@ from fog_coordinator.serving.wording import rollout_line
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import STOPPED, Node
 from fog_coordinator.state.rules import REFUSED
-from fog_coordinator.state.troubles import cut, listed, merged
+from fog_coordinator.state.troubles import cut, merged
 
 NODES_PER_S: Final = 1000
 """Nodes of a job whose reports are read in a second."""

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 from fog_common.errors import FogError, Refused
 from fog_common.wire.api.states import FAILED, PREPARING, QUEUED, RUNNING, WAITING
+from fog_common.wire.text import listed
 from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.lifecycle.preflight import lacking
 from fog_coordinator.models.registry import ModelRegistry
@@ -22,7 +23,7 @@ from fog_coordinator.serving.versions import cutting_of, served_version
 from fog_coordinator.state.job_table import JobTable
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
-from fog_coordinator.state.troubles import cut, listed
+from fog_coordinator.state.troubles import cut
 from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import JobFile
 

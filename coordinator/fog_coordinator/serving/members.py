@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 
 from fog_common.wire.api.states import OFFLINE
+from fog_common.wire.text import listed
 from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.placement import simple
 from fog_coordinator.placement.eligible import Refusal, TaskNeeds, note_refusal, refusals, refused
@@ -17,7 +18,7 @@ from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.seats import Seat
-from fog_coordinator.state.troubles import listed, merged
+from fog_coordinator.state.troubles import merged
 from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
 

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 from fog_common.wire.serving import Export
 from fog_common.wire.split import SegmentChain
+from fog_common.wire.text import listed
 from fog_coordinator.serving.gates import SECOND_LOOK, failed_gates
 from fog_coordinator.serving.rollout import Rollout
 from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.troubles import listed
 
 _OPTIONS = {"agreement": "--min-agreement", "p95": "--max-slowdown", "errors": "--max-more-errors"}
 

@@ -14,13 +14,13 @@ from fog_common.telemetry.requests import REQUESTS
 from fog_common.wire.api.states import ENDED, FAILED, PLACED
 from fog_common.wire.messages import DesiredJob
 from fog_common.wire.planes import Planes
-from fog_common.wire.text import gist
+from fog_common.wire.text import gist, listed
 from fog_coordinator.state.counts import Tally
 from fog_coordinator.state.effects import Row, Tables
 from fog_coordinator.state.history import History, Log
 from fog_coordinator.state.jobs import Job, decode_job
 from fog_coordinator.state.seats import Seat
-from fog_coordinator.state.troubles import Alike, cut, listed
+from fog_coordinator.state.troubles import Alike, cut
 from fog_coordinator.state.usage import RoundUsage
 from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile

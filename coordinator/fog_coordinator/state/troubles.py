@@ -7,8 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from fog_common.wire.text import gist
-from fog_common.wire.text import listed as listed
+from fog_common.wire.text import gist, listed
 
 LONGEST: Final = 10_000
 """Characters of one text for a person, which may name every node of a large fleet. Rows of the journal with longer ones could not be read."""

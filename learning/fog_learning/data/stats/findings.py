@@ -9,8 +9,7 @@ from typing import Final, NamedTuple, get_args
 
 from fog_common.wire.api.data_stats import ColumnStats, DataFinding, DataStats, FindingKind, NodeStats
 from fog_common.wire.data_stats import LEAST_COUNT, MOST_WORDS, NodeFigures
-from fog_common.wire.text import listed as listed
-from fog_common.wire.text import printable
+from fog_common.wire.text import listed, printable
 from fog_learning.data.stats.pooling import Fleet, PooledColumn, is_compared, pooled
 
 FAR: Final = 3.0
