@@ -83,7 +83,7 @@ MODULES: Final[dict[str, str]] = {
     "fogctl.tap": "foglearn.fleet.tap",
     "fogctl.topology": "fogctl.verbs.topology",
     "fogctl.validate": "fogctl.verbs.validate",
-    **_moved("fog_agent", "fog_agent", "stats_desk:core warden:supervisor"),
+    **_moved("fog_agent", "fog_agent", "http.ports:node.state stats_desk:core warden:supervisor"),
     **_moved("fog_agent.http", "fog_agent.http", "app:routes columns:request inference:worker_interface"),
     "fog_agent.process.warm": "fog_agent.process.workers",
     **_moved(
@@ -231,6 +231,7 @@ MODULES: Final[dict[str, str]] = {
     "fog_learning.training.counts": "fog_learning.core.class_counts",
     **_moved("fog_learning.training", "fog_learning.training", "output:process restoring:learner supervised:local_loop"),
     **_moved("fog_sim.campaign", "fog_sim.campaign", "books:oracles rows:moving_rows"),
+    "fog_sim.radio.assignment": "fog_sim.radio.scheduler",
     "fogctl.rows": "fogctl.request_rows",
     "fogctl.show.rows": "fogctl.show.row_movement",
     "fogctl.verbs.push": "fogctl.verbs.registry",

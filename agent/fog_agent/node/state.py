@@ -6,23 +6,41 @@ import contextlib
 import fcntl
 import os
 import shutil
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from fog_agent.http.ports import JobPort, with_port
+from msgspec import Struct
+
 from fog_agent.node.logfile import LogFile
 from fog_agent.node.state_files import encode_state, read_state
 from fog_common.errors import ConfigError, Refused
 from fog_common.formats import FormatError
 from fog_common.program.disk import NO_ROOM, is_full
 from fog_common.program.durable import write_durably
+from fog_common.program.ports import free_port
 
 if TYPE_CHECKING:
     from fog_common.files.store import FileStore
 
 SUBMITTED: Final = "submitted.json"
 PORTS: Final = "ports.json"
+
+
+class JobPort(Struct, frozen=True):
+    port: int
+    configured: int
+    """`http.port` at the time; with another one the job gets a new port."""
+
+
+def with_port(ports: Mapping[str, JobPort], job: str, configured: int, wanted: Collection[str]) -> dict[str, JobPort]:
+    """`ports` with one for `job`: its own, or the first that none of the jobs has that are `wanted` on this node."""
+    if job in ports and ports[job].configured == configured:
+        return dict(ports)
+    taken = {each.port for name, each in ports.items() if name in wanted and each.configured == configured}
+    port = next(port for port in (count(configured) if configured else iter(free_port, 0)) if port not in taken)
+    return {name: each for name, each in ports.items() if each.port != port} | {job: JobPort(port, configured)}
 
 
 class StateDir:

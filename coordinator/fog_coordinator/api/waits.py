@@ -15,7 +15,7 @@ from fog_coordinator.core import Core
 from fog_coordinator.lifecycle.consistency import misfit
 from fog_coordinator.lifecycle.preflight import Lack, preflight
 from fog_coordinator.moves.waits import Wait, waits_of
-from fog_coordinator.placement.eligible import UNHEARD, absent, barred, occupied, worker_of
+from fog_coordinator.placement.eligible import UNHEARD, absent, barred, occupied, task_state, worker_of
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.rules import READY
@@ -209,16 +209,8 @@ def root_state(core: Core, job: Job) -> tuple[TaskState, Node] | None:
     """State of the root and its node, if the root is live where it is placed."""
     seat = job.seat(job.root)
     node = core.registry.get(seat.node) if seat is not None and seat.incarnation else None
-    state = _state_of(job, seat, node) if seat is not None and node is not None else None
+    state = task_state(job, seat, node) if seat is not None and node is not None else None
     return (state, node) if state is not None and node is not None else None
-
-
-def _state_of(job: Job, seat: Seat, node: Node) -> TaskState | None:
-    """Last reported state of the live instance of a task."""
-    worker = worker_of(job, node)
-    if worker is None or worker.incarnation != seat.incarnation:
-        return None
-    return next((state for state in worker.tasks if state.task == seat.task and state.since == seat.since), None)
 
 
 def _machine_wait(job: Job, state: TaskState, node: Node) -> Said:
@@ -242,7 +234,7 @@ def _own_wait(job: Job, seat: Seat, node: Node) -> Said | None:
     """Wait of a live task: for its state from another node, or as its machine reports."""
     if not seat.incarnation:
         return None
-    state = _state_of(job, seat, node)
+    state = task_state(job, seat, node)
     if state is None and seat.fetch and not seat.fetched:
         return Said(f"{seat.task} is restored on {node.node} from {seat.fetch}", (seat.fetch,), seat.live_at)
     if state is None or state.waiting is None or state.finished or seat.task == job.root or state.now - state.waiting.since < BRIEF_S:

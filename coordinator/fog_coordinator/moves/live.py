@@ -8,7 +8,7 @@ from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.messages import TaskState, WorkerState
 from fog_common.wire.text import printable
 from fog_coordinator.lifecycle.consistency import misfit
-from fog_coordinator.placement.eligible import worker_of
+from fog_coordinator.placement.eligible import task_state, worker_of
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import STOPPED, Node
 from fog_coordinator.state.rules import READY, Rules
@@ -133,9 +133,6 @@ def leaves_in(job: Job, seat: Seat, node: Node | None) -> int | None:
 
 def _state_on_leaving(job: Job, seat: Seat, node: Node | None) -> TaskState | None:
     """Last report of a live task with data, if its node drains; otherwise None. A task that serves has no round to finish."""
-    worker = worker_of(job, node)
     if job.serves or node is None or not node.online or not node.leaving or seat.movable or not seat.incarnation:
         return None
-    if worker is None or worker.incarnation != seat.incarnation:
-        return None
-    return next((state for state in worker.tasks if state.task == seat.task and state.since == seat.since), None)
+    return task_state(job, seat, node)

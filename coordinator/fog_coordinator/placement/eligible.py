@@ -17,7 +17,7 @@ from msgspec import Struct
 from fog_common.errors import ConfigError
 from fog_common.wire.api.states import OFFLINE, ONLINE, PLACED
 from fog_common.wire.api.trust import Right
-from fog_common.wire.messages import Profile, WorkerState
+from fog_common.wire.messages import Profile, TaskState, WorkerState
 from fog_common.wire.versions import cannot_seal, cannot_serve_strings
 from fog_coordinator.lifecycle.consistency import misfit
 from fog_coordinator.placement import planner
@@ -237,6 +237,14 @@ def _too_little(need: int, free: int) -> Refusal | None:
 
 
 # -- what workers found --------------------------------------------------------------------
+
+
+def task_state(job: Job, seat: Seat, node: Node) -> TaskState | None:
+    """Last reported state of the live instance of a task."""
+    worker = worker_of(job, node)
+    if worker is None or worker.incarnation != seat.incarnation:
+        return None
+    return next((state for state in worker.tasks if state.task == seat.task and state.since == seat.since), None)
 
 
 def worker_of(job: Job, node: Node | None) -> WorkerState | None:
