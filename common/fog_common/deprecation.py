@@ -65,7 +65,9 @@ def _old_name(module: str, name: str, successor: ModuleType | None = None) -> An
     if row is None:
         if successor is None:
             raise _unknown(module, name)
-        return getattr(successor, name)
+        found = getattr(successor, name)
+        is_submodule = isinstance(found, ModuleType) and found.__name__ == f"{successor.__name__}.{name}"
+        return import_module(old) if is_submodule else found  # only the old module has the old names
     if isinstance(row, Gone):  # `from … import` would replace the message of an AttributeError
         raise ImportError(f"{old} no longer exists: {row.advice}")
     place, instead = row if isinstance(row, Kept) else (row, row)

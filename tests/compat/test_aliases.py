@@ -63,6 +63,7 @@ def test_every_old_module_gives_the_objects_of_its_successor() -> None:
         successor = importlib.import_module(new)
         assert not isinstance(successor, deprecation._OldModule), f"{old}: name the present module, not {new}"
         names = [name for name in vars(successor) if not name.startswith("__") and f"{old}.{name}" not in NAMES]
+        names = [name for name in names if f"{new}.{name}" not in sys.modules]
         assert (names or hasattr(successor, "__path__")) and all(getattr(module, name) is getattr(successor, name) for name in names), old
         assert PathFinder.find_spec(old, sys.modules[old.rpartition(".")[0]].__path__) is None, f"{old} exists, and so hides its row"
 
@@ -112,6 +113,14 @@ def test_the_row_of_a_package_holds_for_its_modules(monkeypatch: pytest.MonkeyPa
     with pytest.warns(FutureWarning) as caught:
         assert importlib.import_module("fog_common.former.peers").Peer is Peer
     assert "fog_common.former.peers is deprecated; use fog_common.runtime.peers instead" in [str(each.message) for each in caught]
+
+
+@quietly
+def test_a_module_taken_from_its_old_package_has_its_old_names() -> None:
+    new = importlib.import_module("fog_learning.protocols.evaluator.remote")
+    from fog_learning.rater import remote
+
+    assert remote.RemoteRating is remote.RemoteEvaluation is new.RemoteEvaluation
 
 
 def test_the_old_script_of_the_coordinator_runs_and_warns_on_standard_error(tmp_path: Path) -> None:
