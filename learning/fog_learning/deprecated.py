@@ -7,18 +7,20 @@ from typing import Any, Final
 
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.costs.demands import Demands
-from fog_learning.core.registry import METHODS
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import METHODS, method_of
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.aggregation import tolerated
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
-from fog_learning.protocols.buffered.descriptor import asynchronous
 from fog_learning.strategies.base import Update, Updates
 from fog_learning.strategies.robust import clipped_shares, krum_shares
 
 Needs = Callable[[JobFile, Any, ModelSpec, int, int], tuple[Demands, ...]]
 NEEDS: Final[dict[str, Needs]] = {name: needs for name in ("fedavg", "centralized", "fcddt") if (needs := METHODS[name].demands)}
-ASYNCHRONOUS: Final = asynchronous(METHODS["fedavg"])
+ASYNCHRONOUS: Final = method_of(
+    job_from({"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "rounds": {"mode": "async", "buffer": 2}})
+)
 build, check, demands, variant = ASYNCHRONOUS.build, ASYNCHRONOUS.check, ASYNCHRONOUS.demands, METHODS["fedavg"].variant
 idle_at_server = StarSettings.idle_optimizer_keys
 

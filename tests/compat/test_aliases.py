@@ -190,7 +190,7 @@ def test_the_old_descriptor_of_asynchronous_rounds_takes_its_old_arguments() -> 
     job = job_from({"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "rounds": {"mode": "async", "buffer": 2}})
     (method, plan), spec, peer = plan_of(job), resolve_model(job.model, (64,), 10), Peer("t", "trainer", 0, "n", "s", "edge")
     descriptor.check(job, plan)
-    assert variant(job).roles == ASYNCHRONOUS.roles == method.roles
+    assert variant(job) is ASYNCHRONOUS is method
     assert descriptor.build(job, plan, peer) == method.build(job, plan, peer)
     assert costs.demands(job, plan, spec, 4, 100) == method.demands(job, plan, spec, 4, 100)
 
