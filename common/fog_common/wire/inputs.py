@@ -8,6 +8,7 @@ from typing import Annotated, Final, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.ids import Id
+from fog_common.wire.media import ImageInput, TextInput
 from fog_common.wire.proofs import SealedParcel
 from fog_common.wire.types import FEW, MANY, Amount, Dims, Finite, IdOrNone, Moment, Names, SlotNumber, Text, Whole, Word, Words
 from fog_common.wire.windows import Windowing
@@ -107,6 +108,9 @@ class ExampleSet(Struct, frozen=True):
     """The words of `columns`, for the coordinator alone (fog_common.sealing.vocabulary)."""
     windows: Windowing | UnsetType = UNSET
     """As Inputs.windows."""
+    image: ImageInput | UnsetType = UNSET
+    text: TextInput | UnsetType = UNSET
+    """Both as in Inputs."""
 
 
 class Scale(Struct, frozen=True):
@@ -167,6 +171,10 @@ class Inputs(Struct, frozen=True):
     """Only in the table of a sealed job: the words of `columns`, encrypted (fog_common.sealing.vocabulary)."""
     windows: Windowing | UnsetType = UNSET
     """How the rows of a table become examples, for a job with `data.windows`."""
+    image: ImageInput | UnsetType = UNSET
+    """How an image file becomes an example, for a job that trains on such files."""
+    text: TextInput | UnsetType = UNSET
+    """How a text becomes an example, for a pretrained text model."""
 
     @property
     def raw_shape(self) -> tuple[int, ...]:

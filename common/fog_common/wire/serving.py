@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from fog_common.ids import Id
 from fog_common.wire.inputs import ColumnKind, Scale
+from fog_common.wire.media import ImageInput, TextInput
 from fog_common.wire.split import NodeSplit, SplitState
 from fog_common.wire.types import FEW, MANY, Amount, Finite, Hash, Label, Names, Ratio, Task, TaskOrNone, Text, Texts, Whole, Word
 from fog_common.wire.windows import Windowing
@@ -113,6 +114,10 @@ class Signature(Struct, frozen=True):
     """The model takes one row only, or its rows affect each other's answers. UNSET: see `takes_single_rows`."""
     windows: Windowing | UnsetType = UNSET
     """How a client cuts a table into the examples (features, length) of the one input."""
+    image: ImageInput | UnsetType = UNSET
+    """A request may give JPEG or PNG files as BYTES in place of the rows of the one input; the node decodes them."""
+    text: TextInput | UnsetType = UNSET
+    """A request may give texts as BYTES in place of the rows of the one input; the node tokenises them."""
 
     @property
     def takes_single_rows(self) -> bool:

@@ -6,11 +6,13 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 
 from fog_common.wire.inputs import ColumnKind, InputColumn, Scale
+from fog_common.wire.media import ImageInput, TextInput
 from fog_common.wire.windows import Windowing
 from fog_learning.data.errors import DataError as DataError  # noqa: PLC0414
 from fog_learning.data.errors import NoData as NoData  # noqa: PLC0414
 from fog_learning.data.errors import Unclear as Unclear  # noqa: PLC0414
 from fog_learning.data.streams import stream
+from fog_learning.job.images import ImageSection
 from fog_learning.job.table_format import TableFormat
 
 if TYPE_CHECKING:
@@ -49,6 +51,10 @@ class Columns:
     """How the files of a table are written."""
     windows: Windowing | None = field(default=None, kw_only=True)
     """How the rows of a table become examples; None: each is one."""
+    image: ImageSection = field(default=ImageSection(), kw_only=True)
+    """The job's `data.image`."""
+    image_input: ImageInput | None = field(default=None, kw_only=True)
+    """What the model demands of images. It overrides the size and the fit of `image`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +100,10 @@ class Dataset:
     train_spans: Array | None = None
     """Of windows, int64 (training examples, 3): the number of its group, its first row and the end of its rows, those of a forecast included. Rows
     are counted by group, then by time. Whoever holds some of them out does so with `fog_learning.data.by_time`."""
+    image: ImageInput | None = None
+    """How image files became the examples."""
+    text: TextInput | None = None
+    """How texts became the examples."""
     input_shape: tuple[int, ...] = field(init=False)
 
     def __post_init__(self) -> None:

@@ -29,7 +29,17 @@ def examples_of(dataset: Dataset, data: Data) -> ExampleSet:
         return _raw_examples(dataset, data, measured or data.missing == "mean")
     found = moments(dataset.train_x if measured else None, dataset.train_y) if measured or dataset.train_y.dtype.kind == "f" else None
     shift, divide = (constant.shift, constant.divide) if constant is not None else ((), ())
-    return ExampleSet(dataset.input_shape, dataset.features, dataset.class_names, shift, divide, found, windows=dataset.windows or UNSET)
+    return ExampleSet(
+        dataset.input_shape,
+        dataset.features,
+        dataset.class_names,
+        shift,
+        divide,
+        found,
+        windows=dataset.windows or UNSET,
+        image=dataset.image or UNSET,
+        text=dataset.text or UNSET,
+    )
 
 
 def _raw_examples(dataset: Dataset, data: Data, measured: bool) -> ExampleSet:

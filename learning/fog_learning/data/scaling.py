@@ -46,7 +46,8 @@ def inputs_of(data: Data, examples: Iterable[ExampleSet]) -> Inputs:
             scale = scale_of(total)
     targets = target_scale(total) if total is not None else Scale((), ())
     classes = max((each.classes for each in sets), key=len)  # numbers are names, too, and a node may lack the highest ones
-    inputs = Inputs(first.shape, scale.shift, scale.divide, targets.shift, targets.divide, first.features, classes, windows=first.windows)
+    inputs = Inputs(first.shape, scale.shift, scale.divide, targets.shift, targets.divide, first.features, classes)
+    inputs = replace(inputs, windows=first.windows, image=first.image, text=first.text)
     return _with_columns(inputs, data, sets) if any(each.columns for each in sets) else inputs
 
 

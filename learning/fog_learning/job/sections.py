@@ -21,6 +21,7 @@ from fog_common.wire.inputs import ColumnKind
 from fog_common.wire.types import FEW
 from fog_learning.job.aggregation import Aggregation, Rule
 from fog_learning.job.compression import Compression
+from fog_learning.job.images import ImageSection
 from fog_learning.job.learner import LearnerSection
 from fog_learning.job.objectives import DEFAULT_OBJECTIVE, OBJECTIVES, Prices
 from fog_learning.job.participation import Participation
@@ -199,6 +200,8 @@ class Data(Struct, frozen=True, forbid_unknown_fields=True):
     windows: Windows | UnsetType = UNSET
     """For a time series: each example is a window of consecutive rows of the table, and examples are held out by time. If the section is left out,
     each row is an example."""
+    image: ImageSection | UnsetType = UNSET
+    """For folders of images: their size, their augmentation, and what happens to broken files."""
 
     @property
     def moves(self) -> bool:
@@ -582,7 +585,8 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def shape_said(self) -> bool:
         """The job gives the shape of its model. A regression has one output unless it says more."""
-        return {"input_shape"} | (set() if self.regression or self.finds_anomalies else {"classes"}) <= set(self.model)
+        shaped = "input_shape" in self.model or self.model.get("name") == "pretrained"
+        return shaped and (self.regression or self.finds_anomalies or "classes" in self.model)
 
 
 NEWER_SECTIONS: Final = ("models", "compression", "rounds", "adaptation", "own_models")

@@ -102,7 +102,8 @@ def result_model(
         write_scores(writer, scaled, value, inputs.shape, threshold)
     if classes := class_names(msgspec.structs.replace(card, outputs=spec.classes), inputs):
         classes += tuple(map(str, range(len(classes), spec.classes)))  # model.classes may exceed those of the data
-    for key, names in (("classes", classes), ("features", features), ("windows", inputs.windows)):
+    media = () if sources else (("image", inputs.image), ("text", inputs.text))
+    for key, names in (("classes", classes), ("features", features), ("windows", inputs.windows), *media):
         if names:
             writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(names).decode())
     return BlockModel(writer.proto, writer.borders, flops, writer.block_flops, heads)

@@ -15,6 +15,7 @@ from fog_learning.data.columns import is_widened, model_for
 from fog_learning.data.exit_holdout import exit_split
 from fog_learning.data.known import known_shape
 from fog_learning.data.public import set_aside, with_named
+from fog_learning.job.images import ImageSection
 from fog_learning.job.sections import Data, JobFile
 from fog_learning.job.table_format import TableFormat
 from fog_learning.models import ModelSpec, Shape, resolve_model
@@ -54,6 +55,7 @@ def whole_dataset(job: JobFile, read: ReadDataset, paths: Mapping[str, str], env
         windows=data.windows.windowing if data.windows else None,
         missing="refuse" if data.missing in (UNSET, "refuse") else "drop" if data.missing == "drop" else "keep",
         kinds=tuple((data.kinds or {}).items()),
+        image=data.image or ImageSection(),
     )
     dataset = read(data.name, paths, env, columns)
     return dataset if data.local else dataset.numbered()

@@ -1,0 +1,40 @@
+"""Turn texts into rows of token ids, with the package `tokenizers` alone. Training and serving both use this."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+from unicodedata import normalize
+
+import numpy as np
+
+from fog_common.wire.media import NO_TOKEN
+from fog_learning.data.errors import DataError
+
+CHARACTERS_PER_TOKEN: Final = 64
+"""A text is cut at so many characters for each token before it is tokenised, which bounds the work."""
+
+
+class TextTokenizer:
+    """definition: the content of a `tokenizer.json`. DataError if it is malformed, or without the package."""
+
+    def __init__(self, definition: str, max_tokens: int) -> None:
+        try:
+            from tokenizers import Tokenizer
+        except ImportError:
+            raise DataError("text models need the package tokenizers; pip install 'foglearn[text]'") from None
+        try:
+            self._tokenizer = Tokenizer.from_str(definition)
+            self._tokenizer.no_padding()
+            self._tokenizer.enable_truncation(max_tokens)
+        except Exception as error:  # the library raises nothing narrower
+            raise DataError(f"the model's tokenizer cannot be read: {str(error)[:200]}") from None
+        self.max_tokens = max_tokens
+
+    def __call__(self, texts: Sequence[str]) -> np.ndarray[Any, Any]:
+        """Return int32 (texts, max_tokens). Each text is first stripped and normalised, as the reader of tables does it."""
+        rows = np.full((len(texts), self.max_tokens), NO_TOKEN, np.int32)
+        for row, text in zip(rows, texts, strict=True):
+            ids = self._tokenizer.encode(normalize("NFC", text.strip()[: CHARACTERS_PER_TOKEN * self.max_tokens])).ids[: self.max_tokens]
+            row[: len(ids)] = ids
+        return rows
