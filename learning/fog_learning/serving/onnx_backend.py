@@ -75,6 +75,10 @@ class CpuGraph:
     def __init__(self, session: Any, modelled_s: float | None = None) -> None:
         self._session, self._modelled_s = session, modelled_s
 
+    def metadata(self, key: str) -> str:
+        """An entry of the file's metadata; '' without it."""
+        return str(self._session.get_modelmeta().custom_metadata_map.get(key, ""))
+
     def options(self) -> Terminable:
         options: Terminable = onnxruntime.RunOptions()
         return options
