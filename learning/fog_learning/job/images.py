@@ -10,7 +10,8 @@ from fog_common.wire.media import Fit, Side
 
 
 class ImageSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    size: Side | tuple[Side, Side] | None = None
+    # `int` is checked below: msgspec 0.22 corrupts memory with the union of a bounded number and a tuple of fixed length.
+    size: int | tuple[Side, Side] | None = None
     """The size to which every image is brought: one number for a square, or `[height, width]`. If it is left out, it is that of a pretrained model,
     or that in `model.input_shape`."""
     fit: Fit | None = None
@@ -20,6 +21,10 @@ class ImageSection(Struct, frozen=True, forbid_unknown_fields=True, omit_default
     """Random changes to each training image, which follow from the job's seed."""
     broken: Literal["skip", "refuse"] = "skip"
     """What happens to a file that cannot be decoded. `skip` leaves it out with a warning that names it, and `refuse` ends the job."""
+
+    def __post_init__(self) -> None:
+        if isinstance(self.size, int) and not 1 <= self.size <= 16_384:
+            raise ValueError(f"size: expected 1 to 16384, or [height, width], got {self.size}")
 
     @property
     def sides(self) -> tuple[int, int] | None:
