@@ -28,14 +28,21 @@ def submit(
     note: Note = warnings.warn,
     warn: Note = warnings.warn,
 ) -> Submitted:
-    """Ship the project of a checked job, and submit the job.
+    """Ship the project or the pretrained base of a checked job, and submit the job.
 
     token: one token submits one job. warn: is told of each key that has no effect on this fleet. The rest, and the errors, are as in `ship`.
     """
+    spec = _with_base(client, spec, push=True, note=note)
     submitted = client.ask(SubmitJob(ship(client, spec, key, unsigned, note), token or secrets.token_hex(16)))
     for text in _idle_on_fleet(client, spec, submitted.job):
         warn(text)
     return submitted
+
+
+def _with_base(client: Client, spec: dict[str, Any], **options: Any) -> dict[str, Any]:
+    from foglearn.pretrained import with_base
+
+    return with_base(spec, client, **options)
 
 
 def _idle_on_fleet(client: Client, spec: dict[str, Any], name: str) -> list[str]:
@@ -52,7 +59,7 @@ def _idle_on_fleet(client: Client, spec: dict[str, Any], name: str) -> list[str]
 
 def plan(client: Client, spec: dict[str, Any]) -> DryRun:
     """Ask where a checked job would run now. Errors of the coordinator."""
-    return client.ask(PlanJob(spec))
+    return client.ask(PlanJob(_with_base(client, spec)))
 
 
 def submit_now(client: Client, spec: dict[str, Any]) -> Submitted:

@@ -9,7 +9,7 @@ from typing import Final
 from fog_learning.core.registry import METHODS
 from fog_learning.job.registered import RegisteredModel
 from fog_learning.job.sections import JobFile
-from fog_learning.models import MODELS
+from fog_learning.models import MODELS, NAMED
 from fog_learning.models.exits import ExitKeys
 from tools.reference import markdown
 from tools.reference.keys import Key, keys, table
@@ -58,10 +58,10 @@ def _methods() -> Iterator[str]:
 
 
 def _models() -> Iterator[str]:
-    for name, entry in MODELS.items():
+    for name, entry in (MODELS | NAMED).items():
         yield f"### model: {name}"
         yield _sentence(entry.title)
-        yield table(keys(entry.parameters))
+        yield table(key for key in keys(entry.parameters) if not key.path.startswith("base."))
 
 
 def _sentence(title: str) -> str:

@@ -24,6 +24,7 @@ from fog_common.wire.modules import pinned_modules
 from fog_common.wire.projects import STRATEGY_BARRED, ShippedProject, job_learner_files, job_strategy_files
 from fog_learning.core.backend import Backend, open_backend
 from fog_learning.core.registry import method_of
+from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import JobFile
 from fog_learning.job.weights import local_name, pinned_base
 from fog_learning.models import is_allowed
@@ -57,6 +58,8 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
     options: dict[str, Any] = {"paths": setup.datasets, "weights": setup.weights | bases, "allow_models": setup.allow_models}
     if job.models and setup.backend == "torch":
         options["groups"] = groups_on(desired.placement.tasks, setup.node)
+    if is_pretrained(job.model) and setup.backend == "torch":
+        options["feature_cache"] = Path(setup.state_dir) / "features.sqlite"
     if desired.light:
         os.environ.setdefault("NUMPY_MADVISE_HUGEPAGE", "0")  # huge pages in the heap make memory resident that nothing uses
     if method_of(job).serves:

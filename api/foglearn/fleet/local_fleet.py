@@ -27,7 +27,7 @@ from fog_common.bus.base import BrokerConfig
 from fog_common.errors import ConfigError, JobFailed, TimedOut, Unreachable
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.roles import HolderKind
-from fog_common.ids import CLOUD_SITE, COORDINATOR
+from fog_common.ids import CLOUD_SITE, COORDINATOR, is_id
 from fog_common.program.child import environment
 from fog_common.program.logs import last_lines
 from fog_common.program.ports import free_port
@@ -250,6 +250,9 @@ class LocalFleet:
         }
         if self._backend == "torch":
             config["spawner"] = str(self._spawner_socket)
+        if data := os.environ.get("FOGLEARN_DATA"):  # NAME/agent-1 stands for that node's own disk
+            own = [folder for folder in Path(data).expanduser().absolute().glob(f"*/{node}") if is_id(folder.parent.name)]
+            config["datasets"] = {folder.parent.name: str(folder) for folder in own}
         config |= self._options | options
         config["policy"] = {"modules": {"keys": [public_line(read_key(self.signing_key))]}, **msgspec.to_builtins(config.get("policy", {}))}
         self.spawn(node, [sys.executable, "-m", "fog_agent.app", "run", "--config", str(self._write(node, config))])

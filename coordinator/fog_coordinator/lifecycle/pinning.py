@@ -17,6 +17,7 @@ from fog_coordinator.models.modules import check_model_name, held_module, named_
 from fog_coordinator.models.registry import ModelRegistry, only_code, only_weights
 from fog_learning.core.method import Method
 from fog_learning.core.model_card import card_for
+from fog_learning.job.pretrained import is_pretrained, pretrained_of
 from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.job.weights import in_registry, pinned_base, with_local_weights
@@ -38,6 +39,10 @@ def pin(file: JobFile, method: Method, models: ModelRegistry) -> tuple[JobFile, 
 
 
 def _pin_base(model: dict[str, Any], models: ModelRegistry) -> dict[str, Any]:
+    if is_pretrained(model) and (section := pretrained_of(model)) is not None:
+        file = section.pinned.file
+        if section.in_registry and _weights("model.source", section.source, models).source != file:
+            raise ConfigError(f"model.base is not that of {section.source}; submit the job file again")
     rest = {key: value for key, value in model.items() if key != "weights_file"}
     if not in_registry(model.get("weights") or ""):
         return rest

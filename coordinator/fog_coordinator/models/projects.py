@@ -14,6 +14,7 @@ from fog_common.wire.serving import StoredFile
 from fog_coordinator.files.holdings import Holdings
 from fog_coordinator.models.registry import ModelRegistry
 from fog_coordinator.state.job_table import JobTable
+from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.weights import pinned_base
 
 
@@ -44,6 +45,8 @@ def result_bases(version: ModelVersion) -> list[str]:
     """List `NAME:N` of the base weights that a result needs, because it holds only what was trained."""
     card = version.card
     partial = [str(card.model.get("weights"))] if card is not None and card.seed is not UNSET and "weights_file" in card.model else []
+    if card is not None and is_pretrained(card.model):
+        partial.append(str(card.model.get("source")))
     return [name for name in (*partial, *_of_result(version).weight_files) if name != version.ref]
 
 

@@ -41,6 +41,7 @@ DATA_KEYS: Final = (
     "kinds",
     "format",
     "windows",
+    "image",
 )
 """See ModelVersion.data_keys."""
 

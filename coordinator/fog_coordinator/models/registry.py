@@ -16,7 +16,7 @@ from fog_common.wire.serving import Export, Precision
 from fog_coordinator.models.checks import CheckQueue
 from fog_coordinator.models.records import VersionRecord, loaded_records, record_row
 from fog_coordinator.state.effects import CheckModel, EffectQueue, Tables
-from fog_learning.models import MODELS, is_own
+from fog_learning.models import MODELS, needs_node
 
 MOST_REMOVED: Final = 100
 """Records of removed versions that a name keeps, so that an older journal does not bring them back."""
@@ -40,7 +40,7 @@ def only_weights(version: ModelVersion) -> str:
 
 def needs_torch(version: ModelVersion) -> bool:
     """Whether only a node can export it."""
-    return version.card is not None and (is_own(version.card.model) or version.card.learner is not UNSET)
+    return version.card is not None and (needs_node(version.card.model) or version.card.learner is not UNSET)
 
 
 def check_of(version: ModelVersion, claimed: Export | None = None) -> CheckModel:

@@ -23,9 +23,9 @@ app = typer.Typer(
 @command(app, "list", connects=False)
 def list_(session: Session) -> None:
     """List the models that a job file can name."""
-    from fog_learning.models import MODELS
+    from fog_learning.models import MODELS, NAMED
 
-    rows = [(name, entry.title, _parameters(entry.parameters)) for name, entry in sorted(MODELS.items())]
+    rows = [(name, entry.title, _parameters(entry.parameters)) for name, entry in sorted((MODELS | NAMED).items())]
     data = [{"name": name, "title": title, "parameters": parameters} for name, title, parameters in rows]
     session.out.table({"models": data}, ("name", "what", "parameters (default)"), rows, "no models")
 
@@ -179,6 +179,7 @@ def _parameters(type: Any) -> str:
     return " ".join(
         f"{field.name}={'(required)' if field.required else literal(field.default if field.default is not msgspec.NODEFAULT else field.default_factory())}"
         for field in msgspec.structs.fields(type)
+        if field.name != "base"  # set when the job is submitted
     )
 
 

@@ -26,7 +26,7 @@ from fog_learning.core.op import Op
 from fog_learning.core.op_table import GRANT
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import JobFile
-from fog_learning.models import ModelSpec, Shape, is_own
+from fog_learning.models import ModelSpec, Shape, is_own, needs_node
 
 AUTO: Final = "auto"
 """Value of a key of the `method` section that placement chooses."""
@@ -332,7 +332,7 @@ class Method(Struct, frozen=True):
         """Roles whose tasks need no torch in this job. Of a user's own module they know only what the file of `model.weights` says."""
         if job.learner is not UNSET:  # a Learner runs in a process of its own, whose preflight names what it lacks
             return [role.name for role in self.roles]
-        if (is_own(job.model) and not job.model.get("weights")) or is_own((job.model.get("card") or {}).get("model", {})):
+        if (is_own(job.model) and not job.model.get("weights")) or needs_node((job.model.get("card") or {}).get("model", {})):
             return []
         rates = "evaluation" in self.sections and job.evaluation.at_root and not self.rates_at_slots
         return [role.name for role in self.roles if role.light and not (rates and role.name == self.root)]

@@ -21,6 +21,7 @@ from fog_common.sealing.vocabulary import with_words
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD, FORMAT_KEY, ModelCard, Version1Data
 from fog_common.wire.inputs import Inputs, Scale
+from fog_common.wire.media import TextInput
 from fog_common.wire.own_models import overlaid
 from fog_common.wire.tensors import layout
 from fog_learning.core import model_card_v1
@@ -28,10 +29,12 @@ from fog_learning.core.registry import method_of, plan_of
 from fog_learning.data.columns import model_for
 from fog_learning.data.scaling import AS_STORED
 from fog_learning.job.blocks import shared_blocks
+from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.sections import JobFile
 from fog_learning.job.views import View
 from fog_learning.models import resolve_model
 from fog_learning.models.layers import Shape
+from fog_learning.models.pretrained.specs import whole_spec
 from fog_learning.models.sources import JointSpec, Outline, branch, check_ours
 from fog_learning.models.spec import ModelSpec
 
@@ -171,6 +174,15 @@ def no_scale(path: str, card: ModelCard) -> ConfigError:
         f"{path}: the scale of its inputs was never stored (format version 1). Give it to `fogctl predict` or `fogctl model push`: "
         f"--trained-on {how} or --scale '{{shift: [..], divide: [..]}}'; in Python trained_on= or scale="
     )
+
+
+def served_model(card: ModelCard, inputs: Inputs) -> tuple[ModelSpec, Inputs]:
+    """The model of a result, and its inputs. A pretrained one includes its base, even if the job has trained on features."""
+    spec = resolve_model(card.model, inputs.shape, card.outputs)
+    if (section := pretrained_of(card.model)) is None:
+        return spec, inputs
+    text = msgspec.UNSET if section.pinned.image else TextInput(section.max_tokens, inputs.text.column if inputs.text else "")
+    return whole_spec(section, spec.classes), replace(inputs, shape=section.raw_shape, image=section.pinned.image or msgspec.UNSET, text=text)
 
 
 def needs_float64(scale: Inputs | Scale) -> bool:

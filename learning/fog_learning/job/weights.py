@@ -9,6 +9,7 @@ import msgspec
 
 from fog_common.errors import ConfigError
 from fog_common.wire.serving import StoredFile
+from fog_learning.job.pretrained import pretrained_of
 
 
 def in_registry(reference: str) -> bool:
@@ -20,14 +21,16 @@ def local_name(reference: str) -> str:
 
 
 def pinned_base(model: Mapping[str, Any]) -> dict[str, StoredFile]:
-    """Return `NAME:N` -> file for a submitted `model` section whose weights are in the registry, else {}. Raises ConfigError if it is malformed.
+    """Return `NAME:N` -> file for a submitted `model` section: its weights and its pretrained base. Raises ConfigError if it is malformed.
 
     The export of a result needs that result's base only if the result lacks it, which its card tells by having a seed.
     """
+    section = pretrained_of(model)
+    base = {section.source: section.base.file} if section and section.base and section.in_registry else {}
     if "seed" in (card := model.get("card") or {}):
         model = card["model"]
     try:
-        return {str(model.get("weights")): msgspec.convert(model["weights_file"], StoredFile)} if "weights_file" in model else {}
+        return base | {str(model.get("weights")): msgspec.convert(model["weights_file"], StoredFile)} if "weights_file" in model else base
     except msgspec.ValidationError:
         raise ConfigError("model.weights_file is set by the coordinator; remove the key, and set `weights: NAME:N`") from None
 

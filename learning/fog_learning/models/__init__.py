@@ -17,8 +17,10 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.ids import is_id
 from fog_common.wire.api.models import Reference
 from fog_common.wire.modules import pinned_module
+from fog_learning.job.pretrained import PRETRAINED, Pretrained, is_pretrained, pretrained_of
 from fog_learning.models.exits import EXIT_KEYS, exit_keys, with_exits
 from fog_learning.models.layers import Shape
+from fog_learning.models.pretrained.specs import trained_spec
 from fog_learning.models.spec import Block, BlockFacts, ModelSpec
 from fog_learning.models.zoo import (
     AutoencoderParameters,
@@ -62,12 +64,20 @@ MODELS: dict[str, ModelEntry] = {
     "autoencoder": ModelEntry("finds anomalies, for any input", AutoencoderParameters, autoencoder, (10,), reconstructs=True),
 }
 
+NAMED: dict[str, ModelEntry] = {PRETRAINED: ModelEntry("a model of Hugging Face, for images or text", Pretrained, trained_spec)}
+"""What `model.name` may be besides the zoo."""
+
 _FACTORY = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
 
 
 def is_own(model: Mapping[str, Any]) -> bool:
-    """Whether a `model:` section names a user's own module, installed (`import`) or shipped (`module`)."""
-    return "import" in model or "module" in model
+    """Whether only torch knows what a `model:` section trains: a user's module, installed or shipped, or more of a pretrained one than its head."""
+    return "import" in model or "module" in model or (is_pretrained(model) and model.get("train", "head") != "head")
+
+
+def needs_node(model: Mapping[str, Any]) -> bool:
+    """Whether only a node with torch can export the model of this section."""
+    return is_own(model) or is_pretrained(model)
 
 
 def model_name(model: Mapping[str, Any]) -> str:
@@ -93,6 +103,10 @@ def resolve_model(model: dict[str, Any], input_shape: Shape | None, classes: int
     """
     entry, parameters, own_shape, own_classes = _parse(model)
     shape, outputs = own_shape or input_shape, 1 if entry is not None and entry.reconstructs else own_classes or classes
+    if isinstance(parameters, Pretrained):
+        if outputs is None:
+            raise ConfigError("the number of classes is not known here; set model.classes in the job file")
+        return trained_spec(parameters, (), outputs)
     if shape is None or outputs is None:
         raise ConfigError("the shape of the data is not known here; set model.input_shape and model.classes in the job file")
     if "module" in model:  # whether it may run is asked when it is built
@@ -155,7 +169,7 @@ def _parse(model: dict[str, Any]) -> tuple[ModelEntry | None, Any, Shape | None,
     if exit_keys(model).exits and is_own(rest):
         raise ConfigError("model.exits: only built-in models can have side heads; remove the key, or choose one of `fogctl models`")
     rest = {key: value for key, value in rest.items() if key not in EXIT_KEYS}
-    if is_own(rest):
+    if "import" in rest or "module" in rest:
         kind = "import" if "import" in rest else "module"
         factory, arguments = rest.pop(kind), rest.pop("arguments", {})
         if kind == "module" and pinned_module(model) is None:
@@ -169,13 +183,15 @@ def _parse(model: dict[str, Any]) -> tuple[ModelEntry | None, Any, Shape | None,
         if rest:
             raise ConfigError(f"model.{min(rest)} is unknown beside model.{kind}; allowed: arguments, classes, input_shape, weights, send_frozen")
         return None, arguments, shape, classes
-    name = rest.pop("name", None)
-    if not isinstance(name, str) or name not in MODELS:
-        raise ConfigError(f'model.name {name!r} is unknown; allowed: {", ".join(MODELS)} (or import: "package.module:Factory")')
-    entry = MODELS[name]
+    name, entries = rest.pop("name", None), MODELS | NAMED
+    if not isinstance(name, str) or name not in entries:
+        raise ConfigError(f'model.name {name!r} is unknown; allowed: {", ".join(entries)} (or import: "package.module:Factory")')
+    entry = entries[name]
     if unknown := [key for key in rest if key not in entry.parameters.__struct_fields__]:
         allowed = ", ".join(("name", *entry.parameters.__struct_fields__, "classes", "input_shape", "weights", *EXIT_KEYS))
         raise ConfigError(f"model.{unknown[0]} is unknown for model {name}; allowed: {allowed}")
+    if name == PRETRAINED:
+        return entry, pretrained_of(model), shape, classes
     try:
         return entry, msgspec.convert(rest, entry.parameters), shape, classes
     except msgspec.ValidationError as error:

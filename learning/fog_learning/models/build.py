@@ -13,6 +13,7 @@ from fog_common.errors import ConfigError
 from fog_learning.models.custom_checks import complete
 from fog_learning.models.initial_weights import first_weights
 from fog_learning.models.layers import Conv, Flatten, GroupNorm, Layer, Linear, MaxPool, Relu, Shape
+from fog_learning.models.pretrained.specs import is_network
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.user_code import import_factory
 
@@ -50,7 +51,7 @@ def build(
     training: the mode in which a custom module is cut, and which its parts keep.
     """
     if spec.factory:
-        module = _imported(spec, seed).to(dtype)
+        module = (_pretrained if is_network(spec) else _imported)(spec, seed).to(dtype)
         if first == 0 and last is None:
             return module
         from fog_learning.models.module_cuts import segment
@@ -91,6 +92,14 @@ def _module(layer: Layer, shape: Shape, dtype: torch.dtype) -> nn.Module:
             return nn.Flatten()
         case _:
             assert_never(layer)
+
+
+def _pretrained(spec: ModelSpec, seed: int) -> nn.Module:
+    from fog_learning.models.pretrained.network import PretrainedNetwork
+
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(seed)
+        return PretrainedNetwork(**spec.arguments, classes=spec.classes)
 
 
 def _imported(spec: ModelSpec, seed: int) -> nn.Module:

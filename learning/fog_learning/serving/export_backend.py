@@ -21,12 +21,14 @@ from fog_learning.core.op import function_of
 from fog_learning.core.registry import plan_of
 from fog_learning.data import Dataset, load_dataset
 from fog_learning.data.exit_holdout import exit_split
+from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.registered import card_learner, registered_model
 from fog_learning.job.sections import JobFile
-from fog_learning.models import is_own, resolve_model
+from fog_learning.models import needs_node, resolve_model
 from fog_learning.models.exits import exit_keys
 from fog_learning.serving.export.plan import ExportPlan
 from fog_learning.training.backends.outline import whole_dataset
+from fog_learning.training.backends.pretrained_rows import reader_for
 from fog_learning.training.process import LearnerProcess
 
 
@@ -73,7 +75,9 @@ class ExportBackend:
 
     @cached_property
     def _whole(self) -> Dataset:
-        return whole_dataset(self.job, load_dataset, self._paths, os.environ, self.job.data)
+        return whole_dataset(
+            self.job, reader_for(pretrained_of(self.card.model), self.weight_files, load_dataset), self._paths, os.environ, self.job.data
+        )
 
     def learner_process(self) -> LearnerProcess:
         """Prepare the process of the version's Learner, which starts with its first call. Raises Refused if its code may not run here."""
@@ -83,7 +87,7 @@ class ExportBackend:
         return LearnerProcess(section, allow_models=self.allow_models, seed=self.card.seed or 0, threads=self.job.resources.threads, **places)
 
     def preflight(self) -> list[str]:
-        own = is_own(self.card.model)  # a Learner may have an environment of its own, and its process names what that lacks
+        own = needs_node(self.card.model)  # a Learner may have an environment of its own, and its process names what that lacks
         if lacking := [name for name in ("onnx", "onnxruntime", *(("torch", "onnxscript") if own else ())) if find_spec(name) is None]:
             extra = "foglearn[export-torch]" if own else "foglearn[export]"
             return [f"this node lacks {', '.join(lacking)}: pip install '{extra}', or choose another node"]

@@ -19,6 +19,7 @@ from fog_learning.core.registry import plan_of
 from fog_learning.data.known import DATASETS, known_shape
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.objectives import DEFAULT_OBJECTIVE
+from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import GivenScale, JobFile
 from fog_learning.models import ModelSpec, is_own, nominal_spec, resolve_model
 from fog_learning.models.groups import job_of
@@ -36,6 +37,8 @@ def check_startable(job: JobFile) -> None:
         return
     if method.reads_data:
         _check_data(job)
+    if is_pretrained(job.model):  # its base is not known yet
+        return
     spec = _spec(job, method)
     if method.branches:
         _check_sources(job, method)

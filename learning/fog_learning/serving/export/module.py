@@ -5,9 +5,9 @@ The module is exported once, with the inputs of its blocks as further outputs; t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import pairwise
-from typing import Any
+from typing import Any, Final
 
 import torch
 from onnx import ModelProto, ValueInfoProto, compose
@@ -17,15 +17,22 @@ from torch.utils.flop_counter import FlopCounterMode
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.inputs import Inputs
+from fog_common.wire.media import NO_TOKEN
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.torch_weights import decode
+from fog_learning.job.pretrained import Pretrained
 from fog_learning.models import module_cuts
+from fog_learning.models.pretrained.base_file import find_base, read_description
+from fog_learning.models.pretrained.specs import with_files
 from fog_learning.models.spec import ModelSpec
 from fog_learning.serving.export.graph import INPUT, OPSET, GraphWriter, anonymous, rows_info
 from fog_learning.serving.export.result import SUBJECT
 from fog_learning.serving.export.tracing import exported
 from fog_learning.serving.export.trial import TOLERANCE, TRIAL_ROWS, TrialSession, largest_difference
 from fog_learning.serving.results.loaded import built_module, joint_module, with_base
+
+PRETRAINED_TOLERANCE: Final = 1e-3
+"""Rounding adds up over the many layers of such a model."""
 
 
 class _Tapped(nn.Module):  # type: ignore[misc]
@@ -89,6 +96,28 @@ def write_module(
     return writer.border(names[-1], output.name, (spec.classes,)), module_cuts.whole(module, spec.input_shape).flops
 
 
+def write_pretrained(
+    section: Pretrained, files: Mapping[str, str], writer: GraphWriter, value: str, spec: ModelSpec, content: Buffer
+) -> tuple[str, int]:
+    """A ModuleWriter for a pretrained model, which is one block. Errors as of `write_module`."""
+    weights, draws = decode(bytearray(content)), torch.Generator().manual_seed(0)
+    network = built_module(SUBJECT, with_files(spec, files), weights, torch.float32, ()).eval()
+    network.load_state_dict(weights)
+    network.merge_adapters()
+
+    def examples(size: int) -> list[Tensor]:
+        rows = torch.randint(256, (size, *spec.input_shape), generator=draws).float()
+        if section.pinned.image is None:
+            rows[1:, section.max_tokens // 2 :] = NO_TOKEN
+        return [rows]
+
+    proto = anonymous(exported(network, tuple(examples(2)), ({0: torch.export.Dim.DYNAMIC},), f"model {section.source}", OPSET, [INPUT]))
+    _compare(lambda rows: network(*rows), proto, spec, examples, TRIAL_ROWS[:2], PRETRAINED_TOLERANCE)
+    if tokenizer := read_description(find_base(section, files), section.source).tokenizer:
+        writer.proto.metadata_props.add(key="tokenizer", value=tokenizer)
+    return writer.border("all", _insert(writer, proto, [value])[0].name, (spec.classes,)), module_cuts.whole(network, spec.input_shape).flops
+
+
 def write_sources(
     card: ModelCard,
     allow_models: Collection[str],
@@ -143,15 +172,20 @@ def _exported(tapped: _Tapped, spec: ModelSpec) -> ModelProto:
     return anonymous(exported(tapped, (example,), ({0: torch.export.Dim.DYNAMIC},), f"model {spec.name}", OPSET, [INPUT]))
 
 
-def _compare(module: Callable[[list[Tensor]], Tensor], proto: ModelProto, spec: ModelSpec, examples: Callable[[int], list[Tensor]]) -> None:
+def _compare(
+    module: Callable[[list[Tensor]], Tensor],
+    proto: ModelProto,
+    spec: ModelSpec,
+    examples: Callable[[int], list[Tensor]],
+    sizes: Sequence[int] = TRIAL_ROWS,
+    allowed: float = TOLERANCE,
+) -> None:
     session = TrialSession(proto.SerializeToString())
-    for size in TRIAL_ROWS:
+    for size in sizes:
         rows = examples(size)
         made = session.run({taken.name: each.numpy() for taken, each in zip(proto.graph.input, rows, strict=True)})[0]
         with torch.no_grad():
             expected = module(rows).reshape(-1, spec.classes).numpy()
         difference = largest_difference(made, expected)
-        if difference > TOLERANCE:
-            raise ConfigError(
-                f"the export of model {spec.name} differs from torch by {difference:.2g} in a batch of {size}; allowed is {TOLERANCE:g}"
-            )
+        if difference > allowed:
+            raise ConfigError(f"the export of model {spec.name} differs from torch by {difference:.2g} in a batch of {size}; allowed is {allowed:g}")

@@ -17,7 +17,8 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.evaluation_sums import EXAMPLES
 from fog_learning.core.method import EXPORTS
 from fog_learning.core.op import Arguments
-from fog_learning.models import is_own
+from fog_learning.job.pretrained import pretrained_of
+from fog_learning.models import needs_node
 from fog_learning.serving.exits.choice import LEAST_ROWS
 from fog_learning.serving.exits.table import exit_table
 from fog_learning.serving.export.blocks import exactly_cut
@@ -56,7 +57,7 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
     elif precision == "float16":
         model = with_float16(model)
     as_written = (
-        bool(card.sources) or not model.borders or (precision == "float32" and bool(model.heads))
+        bool(card.sources) or len(model.borders) < 2 or (precision == "float32" and bool(model.heads))
     )  # the coordinator compares the latter with its own files
     files = model_files(model if as_written else exactly_cut(model), precision)
     figures = {}
@@ -78,11 +79,13 @@ def hand_in_files(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
 
 
 def _float32(backend: ExportBackend, source: bytes) -> BlockModel:
-    if not is_own(backend.card.model):
+    if not needs_node(backend.card.model):
         return result_model(source, backend.card)
-    from fog_learning.serving.export.module import write_module, write_sources
+    from fog_learning.serving.export.module import write_module, write_pretrained, write_sources
 
     card, allowed = backend.card, backend.allow_models
+    if (section := pretrained_of(card.model)) is not None:
+        return result_model(source, card, partial(write_pretrained, section, backend.weight_files))
     return result_model(source, card, partial(write_module, card, allowed, backend.weight_files), partial(write_sources, card, allowed))
 
 

@@ -18,10 +18,21 @@ from fog_common.wire.inputs import Inputs
 from fog_common.wire.tensors import Buffer
 from fog_common.wire.types import FEW, MANY
 from fog_learning.core.arrays import Array, Arrays, widened
-from fog_learning.core.model_card import anomaly_threshold, check_shapes, check_whole, class_names, joint_spec, node_inputs, read_card, source_inputs
+from fog_learning.core.model_card import (
+    anomaly_threshold,
+    check_shapes,
+    check_whole,
+    class_names,
+    joint_spec,
+    node_inputs,
+    read_card,
+    served_model,
+    source_inputs,
+)
 from fog_learning.job.registered import card_learner
 from fog_learning.models import is_own, resolve_model
 from fog_learning.models.layers import Shape
+from fog_learning.models.pretrained.specs import is_network
 from fog_learning.models.spec import ModelSpec
 from fog_learning.serving.export.graph import INPUT, BlockModel, GraphWriter, rows_info
 from fog_learning.serving.export.heads import side_models
@@ -77,8 +88,8 @@ def result_model(
             joint = joint_spec(SUBJECT, card, sources, arrays)
             value, flops, spec = write_joint(writer, values, joint, _float32(arrays)), joint_flops(joint), joint.whole
     else:
+        (spec, inputs), features = served_model(card, inputs), inputs.features
         value = scaled = write_input(writer, INPUT, _scales(card, inputs), card.scale == "per_node")
-        spec, features = resolve_model(card.model, inputs.shape, card.outputs), inputs.features
         if spec.input_shape != inputs.shape:
             raise ConfigError(f"{SUBJECT}: its model takes examples of shape {spec.input_shape}, its rows have {inputs.shape}")
         if not spec.factory:
@@ -88,7 +99,8 @@ def result_model(
             value, flops = write_blocks(writer, value, spec, weights), sum(facts.flops for facts in spec.facts())
             heads = side_models(spec, writer.borders, weights)
         elif write_module is None:
-            raise Refused(f"model {spec.factory} is a custom module, which only a node with torch can export")
+            kind = "a network of transformers" if is_network(spec) else "a custom module"
+            raise Refused(f"model {spec.factory} is {kind}, which only a node with torch can export")
         else:
             value, flops = write_module(writer, value, spec, content)
     threshold = None if sources else anomaly_threshold(SUBJECT, card, spec)

@@ -28,17 +28,23 @@ from fog_learning.core.model_card import (
     node_inputs,
     own_path,
     result_metadata,
+    served_model,
     source_inputs,
 )
 from fog_learning.core.torch_weights import Weights, as_arrays, as_weights, decode
 from fog_learning.data.dataframes import encoded_columns
+from fog_learning.data.pixels import BadImage, decoded
+from fog_learning.data.tokens import TextTokenizer
+from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.weights import local_name
-from fog_learning.models import is_allowed, resolve_model
+from fog_learning.models import is_allowed
 from fog_learning.models.anomalies import anomaly_scores
 from fog_learning.models.build import build
 from fog_learning.models.frozen import frozen_names, trained_names
 from fog_learning.models.joint import network, outlined
 from fog_learning.models.layers import Shape
+from fog_learning.models.pretrained.base_file import find_base, read_description
+from fog_learning.models.pretrained.specs import is_network, with_files
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.user_code import admit_module, is_admitted
 from fog_learning.serving.results.result_file import Supplied, check_replaceable, file_card
@@ -104,6 +110,7 @@ class LoadedModel(nn.Module):
     a source that is not given count as 0.
 
     A model of a table also takes raw columns by name, in a dict or a DataFrame. If it has `columns`, a tensor holds rows that are encoded already.
+    One that was trained on image files also takes a list of their paths or contents, and a text model a list of texts.
     """
 
     target_shift: Tensor
@@ -122,13 +129,19 @@ class LoadedModel(nn.Module):
         """Name -> inputs of each source; {}: the model takes no rows by source."""
         self.classes = class_names(card, inputs)
         """Names of the classes, in the order of the outputs; () for a regression."""
+        self.image, self.text = inputs.image or None, inputs.text or None
+        """How image files or texts become rows; None for a model that takes none."""
+        self.tokenizer: TextTokenizer | None = None
         self.threshold: float | None = None
         """The score above which an example is an anomaly; None unless the model is an autoencoder."""
         for name, values in (("target_shift", inputs.target_shift), ("target_divide", inputs.target_divide)):
             self.register_buffer(name, torch.tensor(values, dtype=torch.float64))
 
-    def forward(self, rows: Tensor | Mapping[str, Any]) -> Tensor:
+    def forward(self, rows: Tensor | Mapping[str, Any] | list[Any]) -> Tensor:
         """ValueError for rows of another shape, an unknown source, no source, unequal numbers of rows, and a column or value that does not fit."""
+        if (self.image or self.text) and not self.sources and not isinstance(rows, Tensor):
+            rows = rows[self.text.column] if self.text and self.text.column in getattr(rows, "keys", list)() else rows  # type: ignore[call-overload]
+            rows = self._encoded([rows] if isinstance(rows, str | bytes | Path) else list(rows)).to(self.target_shift.device)
         if not (self.sources or isinstance(rows, Tensor)):
             if not (self.features and len(self.shape) == 1 and hasattr(rows, "keys")):
                 raise ValueError("the model has no sources; give it a tensor of rows")
@@ -143,6 +156,19 @@ class LoadedModel(nn.Module):
         if not len(self.target_shift):
             return outputs
         return outputs.reshape(len(outputs), len(self.target_shift)) * self.target_divide + self.target_shift  # a module may give (B,)
+
+    def _encoded(self, examples: list[Any]) -> Tensor:
+        if self.tokenizer is not None and all(isinstance(each, str) for each in examples):
+            return torch.from_numpy(self.tokenizer(examples))
+        if self.image is None or not all(isinstance(each, str | bytes | Path) for each in examples):
+            raise ValueError(f"the model takes a tensor of rows, or a list of {'paths or contents of image files' if self.image else 'texts'}")
+        rows = torch.empty(len(examples), *self.image.shape, dtype=torch.uint8)
+        for at, each in enumerate(examples):
+            try:
+                rows[at] = torch.tensor(decoded(each if isinstance(each, bytes) else Path(each), self.image))
+            except BadImage as error:
+                raise ValueError(f"image {at + 1 if isinstance(each, bytes) else each} {error}") from None
+        return rows
 
     def is_anomaly(self, scores: Tensor) -> Tensor:
         """bool (B,): whether each of an autoencoder's scores is above its threshold, or is NaN. ValueError for other models."""
@@ -196,7 +222,8 @@ def load(
     if sources:
         module = joint_module(path, card, sources, weights, dtype, allow_models)
     else:
-        spec = resolve_model(card.model, inputs.shape, card.outputs)
+        spec, inputs = served_model(card, inputs)
+        spec = with_files(spec, files or {})
         check_whole(path, card, spec, weights)
         threshold = anomaly_threshold(path, card, spec)
         weights = with_base(path, card, spec, weights, allow_models, files or {})
@@ -204,6 +231,8 @@ def load(
     module.load_state_dict(weights)
     model = LoadedModel(module, card, inputs, sources, dtype).eval()
     model.threshold = threshold
+    if model.text and (section := pretrained_of(card.model)) is not None:
+        model.tokenizer = TextTokenizer(read_description(find_base(section, files or {}), section.source).tokenizer, section.max_tokens)
     return model
 
 
@@ -285,6 +314,8 @@ def joint_module(
 
 
 def _built(path: str, spec: ModelSpec, dtype: torch.dtype, allow_models: Collection[str], seed: int = 0) -> nn.Module:
+    if is_network(spec):
+        return build(spec, seed=seed, dtype=dtype)
     if isinstance(spec.shipped, ShippedModule):
         _consent(path, spec.shipped, allow_models)
     elif spec.factory and not is_allowed(spec.factory, allow_models):

@@ -17,6 +17,7 @@ from fog_common.wire.inputs import Inputs
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.arrays import TYPE_NAMES, Arrays
 from fog_learning.core.registry import method_of, plan_of
+from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import JobFile
 from fog_learning.models import is_own, model_name
 from fog_learning.training.backends.outline import method_problems
@@ -53,7 +54,7 @@ NO_BASE: Final = FrozenBase(Arrays(), ())
 
 def may_have_base(job: JobFile) -> bool:
     """Return whether the job trains a user's module by a method whose ops take weights without the frozen tensors."""
-    return is_own(job.model) and not job.model.get("send_frozen") and method_of(job).learners
+    return is_own(job.model) and not is_pretrained(job.model) and not job.model.get("send_frozen") and method_of(job).learners
 
 
 def frozen_base(job: JobFile, first: Arrays, names: Collection[str]) -> FrozenBase:

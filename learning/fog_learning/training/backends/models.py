@@ -19,6 +19,7 @@ from fog_learning.models import ModelSpec
 from fog_learning.models.build import build
 from fog_learning.models.frozen import frozen_names, same_bits, trained_names
 from fog_learning.models.layers import Shape
+from fog_learning.models.pretrained.specs import with_files
 from fog_learning.models.sources import branch, seen_shape
 from fog_learning.training.backends.base_weights import fitted, load_weights
 from fog_learning.training.backends.dense import DenseNetwork
@@ -72,7 +73,7 @@ class Models:
     def spec(self) -> ModelSpec:
         """Of the job's model on the job's data, as its first plain view has it. ConfigError or Refused."""
         if self._spec is None:
-            self._spec = encoded_spec(self._job, model_spec(self._job, self._shape, self._allow), self._widened)
+            self._spec = with_files(encoded_spec(self._job, model_spec(self._job, self._shape, self._allow), self._widened), self._files)
         return self._spec
 
     def branch(self, slot: int, first: int) -> ModelSpec:

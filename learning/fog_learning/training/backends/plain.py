@@ -23,6 +23,7 @@ from fog_learning.core.model_card import shared_layout
 from fog_learning.core.op import Engine
 from fog_learning.core.registry import method_of
 from fog_learning.data import NoData, load_dataset
+from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec, Shape, is_own, model_name
 from fog_learning.models.groups import GROUP
@@ -30,6 +31,7 @@ from fog_learning.models.initial_weights import first_weights
 from fog_learning.training.backends.base_weights import StoredWeights, fitted, load_weights
 from fog_learning.training.backends.frozen import NO_BASE, frozen_base, may_have_base, without
 from fog_learning.training.backends.outline import SAY_SHAPE, encoded_spec, job_dataset, method_problems, model_spec
+from fog_learning.training.backends.pretrained_rows import reader_for
 
 
 class PlainBackend:
@@ -148,7 +150,8 @@ class PlainBackend:
 
     def _shape(self, slot: int) -> tuple[Shape, int]:
         data = self.job.data
-        dataset = job_dataset(self.job, load_dataset, self._options.get("paths") or {}, self._env, data.of(slot))
+        read = reader_for(pretrained_of(self.job.model), self._options.get("weights") or {}, load_dataset)
+        dataset = job_dataset(self.job, read, self._options.get("paths") or {}, self._env, data.of(slot))
         return data.view(slot).shape(dataset.input_shape), dataset.classes
 
     def _inspect(self) -> list[str]:

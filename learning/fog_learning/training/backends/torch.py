@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -25,6 +26,7 @@ from fog_learning.core.op import Arguments, function_of
 from fog_learning.core.registry import method_of
 from fog_learning.core.torch_weights import NAMES, Weights, as_arrays, as_weights, decode, encode
 from fog_learning.data import load_dataset
+from fog_learning.job.pretrained import is_pretrained, pretrained_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import GROUP, job_of
 from fog_learning.training.backends.batches import Batches
@@ -33,6 +35,7 @@ from fog_learning.training.backends.frozen import without
 from fog_learning.training.backends.models import Models
 from fog_learning.training.backends.outline import ReadDataset, job_dataset
 from fog_learning.training.backends.preflight import Findings, inspect
+from fog_learning.training.backends.pretrained_rows import reader_for
 from fog_learning.training.backends.sets import NodeRows
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.losses import LOSSES
@@ -45,6 +48,7 @@ class TorchBackend:
     its `weights:`. allow_models: factories and modules that `model.import` may name here. device, threads: None = as the job says.
     evaluates: the job's central evaluation happens here (None: if no task here owns data). read: as load_dataset.
     groups: of the job's section `models` whose models the preflight tries, '' for the job's own; None: all.
+    feature_cache: the file in which this node keeps the features of pretrained bases.
     Everything is a function of (job, seed, slot, step): equal on every run with one thread count on one kind of processor.
     """
 
@@ -63,6 +67,7 @@ class TorchBackend:
         evaluates: bool | None = None,
         read: ReadDataset = load_dataset,
         groups: Sequence[str] | None = None,
+        feature_cache: Path | None = None,
     ) -> None:
         torch.set_num_threads(threads or job.resources.threads)
         environment = os.environ if env is None else env
@@ -70,6 +75,11 @@ class TorchBackend:
         self.loss = LOSSES[job.loss]
         self.allow_models, self._evaluates = allow_models, evaluates
         self._device = Device(job, device or "")
+        read = reader_for(section := pretrained_of(job.model), weights or {}, read)
+        if section is not None and section.train == "head":
+            from fog_learning.training.backends.pretrained_features import FeatureExtractor
+
+            read = partial(FeatureExtractor(section, weights or {}, self._device, feature_cache).dataset, read)
         limited = partial(job_dataset, job, read, paths or {}, environment)
         self.rows = NodeRows(job, roster_size, self._device, limited, withholds=not method_of(job).branches)
         self.batches = Batches(job, self._device, self.rows)
@@ -106,6 +116,9 @@ class TorchBackend:
     def preflight(self) -> list[str]:
         first, *others = self._groups
         self._found = inspect(self.of(first), self._device, self.slots.values(), self._evaluates, [self.of(group) for group in others])
+        if self._found.blocks and is_pretrained(self.job.model):  # its weights never hold the frozen base
+            sent = sum(tensor.numel() for tensor in self.models.first_weights().values())
+            self._found.blocks = tuple(replace(block, frozen=max(0, block.parameters - sent)) for block in self._found.blocks)
         if first:
             self._found.layout = ""  # only the job's model can be the result
         return self._found.problems

@@ -1,0 +1,65 @@
+"""The section `model` of a job that fine-tunes a pretrained model (ADR 64)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any, Final, Literal
+
+from msgspec import Meta, Struct
+
+from fog_common import config
+from fog_common.errors import ConfigError
+from fog_common.wire.media import ImageInput, TokenCount
+from fog_common.wire.serving import StoredFile
+
+PRETRAINED: Final = "pretrained"
+
+
+class PinnedBase(Struct, frozen=True):
+    file: StoredFile
+    """The file with the base's weights, configuration and preprocessing."""
+    width: Annotated[int, Meta(ge=1, le=1 << 16)]
+    """The number of features that the base computes for an example."""
+    image: ImageInput | None = None
+    """How an image becomes the base's input. A text model has none."""
+
+
+class Pretrained(Struct, frozen=True, forbid_unknown_fields=True):
+    source: Annotated[str, Meta(min_length=1, max_length=4096)]
+    """The model to start from: a name on the Hugging Face Hub such as `facebook/dinov2-small`, a folder that `save_pretrained` wrote, relative to
+    the job file, or `NAME:N` of a base that is in the registry already."""
+    train: Literal["head", "lora", "all"] = "head"
+    """What is trained and sent. `head` is a new linear layer on the frozen base, `lora` adds low-rank adapters to that, and `all` is every weight."""
+    lora_rank: Annotated[int, Meta(ge=1, le=256)] = 8
+    """With `train: lora`, the rank of the adapters."""
+    max_tokens: TokenCount = 128
+    """For a text model, the number of tokens after which a text is cut."""
+    base: PinnedBase | None = None
+    """Do not set this yourself. When the job is submitted, it records what `source` refers to."""
+
+    @property
+    def pinned(self) -> PinnedBase:
+        """The key `base`. ConfigError without it."""
+        if self.base is None:
+            raise ConfigError(f"model.source: {self.source} is only fetched when a job with it is submitted, planned or simulated")
+        return self.base
+
+    @property
+    def raw_shape(self) -> tuple[int, ...]:
+        """Of the pixels or token ids of one example."""
+        return self.pinned.image.shape if self.pinned.image else (self.max_tokens,)
+
+    @property
+    def in_registry(self) -> bool:
+        return ":" in self.source and "/" not in self.source
+
+
+def is_pretrained(model: Mapping[str, Any]) -> bool:
+    return model.get("name") == PRETRAINED
+
+
+def pretrained_of(model: Mapping[str, Any]) -> Pretrained | None:
+    """Read a `model` section, or the one in its card; None for other models. ConfigError if it is malformed."""
+    if not is_pretrained(model := (model.get("card") or {}).get("model", model)):
+        return None
+    return config.convert({key: model[key] for key in Pretrained.__struct_fields__ if key in model}, Pretrained, key="model")

@@ -1,0 +1,87 @@
+"""The file of a base: the checkpoint's tensors under their own names, and one more with all else that is needed, as JSON. Torch-free."""
+
+from __future__ import annotations
+
+import mmap
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import msgspec
+from blake3 import blake3
+from msgspec import Meta, Struct
+
+from fog_common.errors import ConfigError, WireError
+from fog_common.files.folder import FileFolder
+from fog_common.wire import tensors
+from fog_common.wire.media import ImageInput
+from fog_common.wire.serving import StoredFile
+from fog_learning.job.pretrained import Pretrained
+
+DESCRIPTION: Final = "foglearn.pretrained.1"
+"""The name of that tensor, with the number of the format. A tokenizer is too large for the header."""
+
+
+class Preprocessing(Struct, frozen=True):
+    """The model's input is (pixels - shift) / divide, for each channel."""
+
+    image: ImageInput
+    shift: tuple[float, ...]
+    divide: tuple[float, ...]
+    bgr: bool = False
+    """The order of the channels is reversed first."""
+
+
+class Description(Struct, frozen=True):
+    config: dict[str, Any]
+    """The checkpoint's `config.json`."""
+    preprocessing: Preprocessing | None = None
+    tokenizer: str = ""
+    """The content of a `tokenizer.json`, for a model without `preprocessing`."""
+    width: Annotated[int, Meta(ge=0, le=1 << 16)] = 0
+    """Features of one example."""
+
+
+def base_cache() -> FileFolder:
+    """The bases that were packed or pulled on this machine, for simulations and for loading results."""
+    return FileFolder(Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "foglearn" / "bases")
+
+
+def identify(file: Path) -> StoredFile:
+    hasher = blake3()
+    with file.open("rb") as stream:
+        while piece := stream.read(1 << 20):
+            hasher.update(piece)
+        return StoredFile(hasher.hexdigest(), stream.tell())
+
+
+def holds(file: Path, wanted: StoredFile) -> bool:
+    return os.path.isfile(file) and os.access(file, os.R_OK) and identify(file) == wanted
+
+
+def find_base(section: Pretrained, files: Mapping[str, str]) -> Path:
+    """Find the very file with which a job was submitted. files: of weights, by name. ConfigError if it is not on this machine."""
+    wanted, (name, _, number) = section.pinned.file, section.source.partition(":")
+    named = [Path(files[key]).expanduser() for key in (section.source, name) if key in files]
+    pulled = [Path(f"{name}.v{number}.safetensors")] if section.in_registry else []
+    for place in (*named, base_cache().path(wanted.digest), *pulled):
+        if holds(place, wanted):
+            return place
+    if named:
+        raise ConfigError(f"{named[0]} is missing, or is not the base {section.source} with which the model was trained")
+    how = f"run `fogctl model pull {section.source}` in this folder" if pulled else "simulate or submit a job with that source here"
+    raise ConfigError(f"the pretrained base {section.source} is not on this machine; {how}, or in Python pass weights={{{name!r}: PATH}}")
+
+
+def read_description(file: Path, title: str) -> Description:
+    """title: names the file in errors. ConfigError if it is no base."""
+    with file.open("rb") as stream:
+        content = memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ))
+    try:
+        return msgspec.json.decode({each.name: each.buffer for each in tensors.unpack(content)}[DESCRIPTION], type=Description)
+    except (KeyError, WireError, msgspec.MsgspecError, RecursionError):
+        raise ConfigError(
+            f"{title} is not a pretrained base that this version of foglearn can read; give a name on the hub or a folder as the source, "
+            "and an earlier result as model.weights"
+        ) from None

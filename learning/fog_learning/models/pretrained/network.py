@@ -1,0 +1,199 @@
+"""The torch modules of a pretrained model. They are built from the file of the base alone, by code that is installed here."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from importlib.util import find_spec
+from typing import Any, Final
+
+import torch
+from safetensors.torch import load_file
+from torch import Tensor, nn
+
+from fog_common.errors import ConfigError, FogError
+from fog_common.wire.media import NO_TOKEN
+from fog_learning.job.pretrained import Pretrained
+from fog_learning.models.pretrained.base_file import Description, find_base, read_description
+
+FEATURE_NORM: Final = 8.0
+"""The features of every example get this length, so that one learning rate suits all bases."""
+UNUSED: Final = ("mask_token", "num_batches_tracked")
+"""Tensors that a checkpoint may lack."""
+
+
+class Backbone(nn.Module):
+    """Pixels from 0 to 255 (B, 3, H, W), or token ids (B, T), of any dtype -> features (B, width). state: the checkpoint's tensors."""
+
+    shift: Tensor
+    divide: Tensor
+
+    def __init__(self, description: Description, state: Mapping[str, Tensor]) -> None:
+        super().__init__()
+        from transformers import MODEL_MAPPING
+
+        config, self._preprocessing = safe_config(description.config), description.preprocessing
+        with torch.random.fork_rng(devices=[]):
+            torch.manual_seed(0)
+            model, report = MODEL_MAPPING[type(config)].from_pretrained(
+                None, config=config, state_dict=dict(state), dtype=torch.float32, output_loading_info=True
+            )
+        missing = sorted(name for name in report["missing_keys"] if not name.endswith(UNUSED))
+        if lacking := [name for name in missing if not name.startswith("pooler.")]:
+            raise ConfigError(f"its weights lack {len(lacking)} tensors of its config.json, such as {lacking[0]}; save the whole model")
+        if missing or self._preprocessing is None:
+            model.pooler = None
+        self.model = getattr(model, "vision_model", model)
+        if self._preprocessing is not None:
+            for name in ("shift", "divide"):
+                self.register_buffer(name, torch.tensor(getattr(self._preprocessing, name)).reshape(-1, 1, 1), persistent=False)
+        self.eval()
+
+    def forward(self, x: Tensor) -> Tensor:
+        features = self._of_tokens(x.long()) if self._preprocessing is None else self._of_pixels(x.flip(1) if self._preprocessing.bgr else x)
+        return FEATURE_NORM * nn.functional.normalize(features)
+
+    def width_for(self, shape: tuple[int, ...]) -> int:
+        """Run an example of this shape, and count its features."""
+        with torch.no_grad():
+            return int(self(torch.full((1, *shape), 5)).shape[1])
+
+    def _of_pixels(self, pixels: Tensor) -> Tensor:
+        """The model's pooled output; without one its class token, or the mean of its last feature map."""
+        output = self.model(pixel_values=(pixels - self.shift) / self.divide, return_dict=True)
+        if (pooled := output.get("pooler_output")) is not None:
+            return pooled.flatten(1)
+        return last[:, 0] if (last := output.last_hidden_state).dim() == 3 else last.mean((2, 3))
+
+    def _of_tokens(self, ids: Tensor) -> Tensor:
+        """The mean over the tokens."""
+        if not torch.compiler.is_compiling():  # an exported graph has a fixed length
+            ids = ids[:, : max(1, int((ids > NO_TOKEN).sum(1).max()))]
+        mask, known = (ids > NO_TOKEN).long(), ids.clamp(0, self.model.config.vocab_size - 1)
+        last = self.model(input_ids=known, attention_mask=mask, return_dict=True).last_hidden_state
+        return (last * mask[..., None]).sum(1) / mask.sum(1, keepdim=True).clamp(min=1)
+
+
+class PretrainedNetwork(nn.Module):
+    """A backbone with a new head. Its `state_dict` holds only what is trained, so the rest neither travels nor is stored. ConfigError."""
+
+    def __init__(self, section: Pretrained, files: Mapping[str, str], classes: int) -> None:
+        super().__init__()
+        self._frozen = section.train != "all"
+        self.backbone = load_backbone(section, files).requires_grad_(not self._frozen)
+        self.head = nn.Sequential(OrderedDict(linear=nn.Linear(section.pinned.width, classes)))
+        if section.train == "lora":
+            with reported(section.source):
+                _add_adapters(self.backbone.model, section.lora_rank)
+        trained = {name for name, each in self.named_parameters(remove_duplicate=False) if each.requires_grad}
+        self.left_out = frozenset(self.state_dict().keys() - trained if self._frozen else ())
+        self.register_state_dict_post_hook(_drop_base)
+        self.register_load_state_dict_post_hook(_excuse_base)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.head(self.backbone(x))
+
+    def train(self, mode: bool = True) -> PretrainedNetwork:
+        """A frozen base keeps its running statistics, and has no dropout."""
+        super().train(mode)
+        self.backbone.train(mode and not self._frozen)
+        return self
+
+    def merge_adapters(self) -> None:
+        """Add LoRA's products to the base's weights, so that inference costs no more than without them. Training cannot go on."""
+        for layer in self.modules():
+            if hasattr(layer, "lora_A"):
+                layer.merge()
+
+
+def _drop_base(network: PretrainedNetwork, state: dict[str, Tensor], prefix: str, metadata: Any) -> None:
+    for name in network.left_out:
+        state.pop(prefix + name, None)
+
+
+def _excuse_base(network: PretrainedNetwork, keys: Any) -> None:
+    keys.missing_keys[:] = [name for name in keys.missing_keys if name[name.find("backbone.") :] not in network.left_out]
+
+
+def _add_adapters(model: nn.Module, rank: int) -> None:
+    """To every linear layer; in a model without any, to every convolution that is not grouped."""
+    from peft import LoraConfig, inject_adapter_in_model
+    from transformers.pytorch_utils import Conv1D
+
+    targets = [name for name, layer in model.named_modules() if type(layer) in (nn.Linear, Conv1D)]
+    targets = targets or [name for name, layer in model.named_modules() if type(layer) is nn.Conv2d and layer.groups == 1]
+    inject_adapter_in_model(LoraConfig(r=rank, lora_alpha=rank, target_modules=targets), model)
+
+
+def load_backbone(section: Pretrained, files: Mapping[str, str]) -> Backbone:
+    """Build the base on the mapped file, in evaluation mode, and try it. files: as of `find_base`. ConfigError."""
+    file = find_base(section, files)
+    description = read_description(file, section.source)
+    with reported(section.source):
+        backbone = Backbone(description, load_file(file))
+        try:
+            width = backbone.width_for(section.raw_shape)
+        except (ValueError, RuntimeError, IndexError) as error:
+            remedy = "remove data.image.size" if section.pinned.image else "lower model.max_tokens"
+            raise ConfigError(f"it does not take examples of shape {section.raw_shape}; {remedy} ({str(error)[:200]})") from None
+        if width != section.pinned.width:
+            raise ConfigError(f"it gives {width} features here, but {section.pinned.width} where it was packed")
+    return backbone
+
+
+def takes_images(config: Mapping[str, Any]) -> bool:
+    """False for a text model. ConfigError unless transformers itself has a classifier of this architecture."""
+    from transformers.models.auto import modeling_auto as known
+
+    kind = str(config.get("model_type", ""))
+    if kind.startswith("timm") or "pretrained_cfg" in config:
+        raise ConfigError("it is a model of the library timm; choose one of transformers, such as microsoft/resnet-50")
+    if config.get("auto_map"):
+        raise ConfigError(
+            "it comes with code of its own (auto_map in config.json), which is never run; choose a model that transformers has built in"
+        )
+    if config.get("quantization_config"):
+        raise ConfigError("its weights are quantised; choose the original model")
+    if kind in known.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING_NAMES:
+        return True
+    if kind not in known.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING_NAMES or config.get("is_encoder_decoder"):
+        raise ConfigError(f"its architecture {kind[:60]!r} is no image or text encoder that transformers can classify with; choose another model")
+    return False
+
+
+def safe_config(config: Mapping[str, Any]) -> Any:
+    """The configuration, without the keys by which transformers could be told to fetch or open anything, such as a kernel of the hub."""
+    from transformers import AutoConfig
+
+    def cleaned(value: Any) -> Any:
+        if not isinstance(value, dict):
+            return value
+        barred = ("implementation", "backbone", "auto_map", "quantization", "transformers_weights", "use_kernels", "kernel_config")
+        return {key: cleaned(each) for key, each in value.items() if not key.startswith("_") and not any(word in key for word in barred)}
+
+    takes_images(config)
+    return AutoConfig.for_model(**cleaned({**config, "use_cache": False}))
+
+
+@contextmanager
+def reported(title: str) -> Iterator[None]:
+    """Keep transformers quiet, and make one ConfigError of whatever it raises. title: names the model."""
+    if lacking := [name for name in ("transformers", "peft") if find_spec(name) is None]:
+        raise ConfigError(f"a pretrained model needs {' and '.join(lacking)} here: pip install 'foglearn[models]'")
+    from transformers.utils import logging
+
+    level, bars = logging.get_verbosity(), logging.is_progress_bar_enabled()
+    logging.set_verbosity_error()
+    logging.disable_progress_bar()
+    try:
+        yield
+    except Exception as error:
+        if type(error) in (FogError, MemoryError):
+            raise
+        why = str(error) if isinstance(error, ConfigError) else f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
+        raise ConfigError(f"{title} cannot be used: {why}") from None
+    finally:
+        logging.set_verbosity(level)
+        if bars:
+            logging.enable_progress_bar()

@@ -1,0 +1,36 @@
+"""The two forms of a pretrained model. Torch-free.
+
+A job with `train: head` trains a linear model of the zoo's kind, whose rows are the base's features. All else, and whatever is loaded or exported,
+is a whole network that takes pixels or token ids. The head's tensors have the same names in both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from fog_learning.job.pretrained import PRETRAINED, Pretrained
+from fog_learning.models.layers import Flatten, Linear, Shape
+from fog_learning.models.spec import Block, ModelSpec
+
+
+def trained_spec(section: Pretrained, input_shape: Shape, classes: int) -> ModelSpec:
+    """What a job trains. The base decides the shape of its inputs."""
+    if section.train != "head":
+        return whole_spec(section, classes)
+    return ModelSpec(PRETRAINED, (section.pinned.width,), classes, (Block("head", (Flatten(), Linear("linear", classes))),))
+
+
+def whole_spec(section: Pretrained, classes: int) -> ModelSpec:
+    return ModelSpec(PRETRAINED, section.raw_shape, classes, factory=PRETRAINED, arguments={"section": section, "files": {}})
+
+
+def is_network(spec: ModelSpec) -> bool:
+    """Whether `whole_spec` has made it. A module of the registry may have the same name."""
+    return spec.factory == PRETRAINED and spec.shipped is None
+
+
+def with_files(spec: ModelSpec, files: Mapping[str, str]) -> ModelSpec:
+    """Tell a whole network the files of weights by name, among which it looks for its base. Other specs stay as they are."""
+    return replace(spec, arguments=spec.arguments | {"files": files}) if is_network(spec) else spec

@@ -1,0 +1,120 @@
+"""The rows of a job with `train: head`: features that the frozen base computes when a batch first needs them."""
+
+from __future__ import annotations
+
+import logging
+import sqlite3
+from collections.abc import Mapping
+from contextlib import closing
+from dataclasses import replace
+from functools import cached_property
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+import torch
+from blake3 import blake3
+
+from fog_learning.data import Dataset
+from fog_learning.data.lazy import LazyRows
+from fog_learning.job.pretrained import Pretrained
+from fog_learning.models.pretrained.network import Backbone, load_backbone
+from fog_learning.training.backends.device import Device
+from fog_learning.training.backends.outline import ReadDataset
+
+log = logging.getLogger(__name__)
+Array = np.ndarray[Any, Any]
+STORED_ROWS: Final = 50_000
+"""In a node's cache. The oldest give way."""
+CHUNK_ROWS: Final = 32
+"""Examples that are decoded, and whose features are stored, at a time."""
+
+
+class FeatureCache:
+    """Features on a node's disk, for a restarted worker and for later jobs. Without a file, or with a faulty one, it holds nothing."""
+
+    def __init__(self, file: Path | None) -> None:
+        self._file = file
+
+    def get(self, keys: list[bytes]) -> dict[bytes, bytes]:
+        return dict(self._execute([("SELECT key, value FROM features WHERE key = ?", key) for key in keys]))
+
+    def put(self, values: Mapping[bytes, bytes]) -> None:
+        trim = ("DELETE FROM features WHERE rowid <= (SELECT max(rowid) FROM features) - ?", STORED_ROWS)
+        self._execute([*(("INSERT OR REPLACE INTO features VALUES (?, ?)", *item) for item in values.items()), trim])
+
+    def _execute(self, statements: list[tuple[Any, ...]]) -> list[Any]:
+        if self._file is None:
+            return []
+        try:
+            self._file.touch(0o600)
+            with closing(sqlite3.connect(self._file)) as database, database:
+                database.execute("CREATE TABLE IF NOT EXISTS features (key BLOB PRIMARY KEY, value BLOB)")
+                return [row for text, *values in statements for row in database.execute(text, values)]
+        except (sqlite3.Error, OSError) as error:
+            log.warning("features stay in memory only; delete %s if it is damaged: %s", self._file, error)
+            self._file = None
+            return []
+
+
+class FeatureExtractor:
+    """files: as of `find_base`. cache: the file of a FeatureCache."""
+
+    def __init__(self, section: Pretrained, files: Mapping[str, str], device: Device, cache: Path | None) -> None:
+        self._section, self._files, self._device, self._cache = section, files, device, FeatureCache(cache)
+
+    def dataset(self, read: ReadDataset, *arguments: Any) -> Dataset:
+        """Read a set, with features in place of its pixels or token ids. ConfigError if the base cannot run here."""
+        _, raw = self._backbone, read(*arguments)
+        parts: dict[str, Any] = {
+            key: LazyRows(_FeatureReader(x := getattr(raw, key), self._section.pinned.width, self), np.arange(len(x)))
+            for key in ("train_x", "test_x")
+        }
+        return replace(raw, **parts)
+
+    def compute(self, example: Array) -> Array:
+        """One at a time: the last bits of a batch depend on its size, and a resumed job must get the same ones."""
+        with torch.no_grad():
+            return self._backbone(torch.tensor(example[None], device=self._device.place))[0].cpu().numpy()
+
+    def recall(self, examples: Array) -> list[Array]:
+        """The features of these examples, from the cache as far as it has them."""
+        keys = [blake3(self._conditions + example.tobytes()).digest(16) for example in examples]
+        known = self._cache.get(keys)
+        if new := {key: self.compute(example).tobytes() for key, example in zip(keys, examples, strict=True) if key not in known}:
+            self._cache.put(new)
+        return [np.frombuffer(new.get(key) or known[key], np.float32) for key in keys]
+
+    @cached_property
+    def _backbone(self) -> Backbone:
+        return load_backbone(self._section, self._files).to(self._device.place)
+
+    @cached_property
+    def _conditions(self) -> bytes:
+        """All that decides the bits of the features, besides the example."""
+        software = [version(name) for name in ("torch", "transformers")]
+        return repr((self._section.pinned.file.digest, self._section.raw_shape, software, self._device.place, torch.get_num_threads())).encode()
+
+
+class _FeatureReader:
+    """A RowReader. It keeps the features of examples that are not augmented."""
+
+    dtype: np.dtype[Any] = np.dtype(np.float32)
+
+    def __init__(self, x: Array | LazyRows, width: int, extractor: FeatureExtractor) -> None:
+        self._x, self._extractor = x, extractor
+        self.row_shape: tuple[int, ...] = (width,)
+        self.augments = isinstance(x, LazyRows) and x.reader.augments
+        self._known: dict[int, Array] = {}
+
+    def read(self, rows: Array, seeds: Array | None = None) -> Array:
+        if seeds is not None and self.augments:
+            assert isinstance(self._x, LazyRows)
+            features = [self._extractor.compute(self._x[rows[at : at + 1]].read(seeds[at : at + 1])[0]) for at in range(len(rows))]
+        else:
+            new = sorted({row for row in rows.tolist() if row not in self._known})
+            for chunk in (new[first : first + CHUNK_ROWS] for first in range(0, len(new), CHUNK_ROWS)):
+                self._known.update(zip(chunk, self._extractor.recall(np.asarray(self._x[np.array(chunk)])), strict=True))
+            features = [self._known[row] for row in rows.tolist()]
+        return np.array(features, self.dtype).reshape(len(rows), *self.row_shape)

@@ -1,0 +1,92 @@
+"""A data set as the pixels or token ids that a pretrained model takes. Torch-free."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from fog_common.wire.media import ImageInput, TextInput
+from fog_learning.data import Columns, DataError, Dataset
+from fog_learning.data.choice import listed
+from fog_learning.data.lazy import LazyRows
+from fog_learning.data.pixels import fitted
+from fog_learning.data.scaling import AS_STORED
+from fog_learning.data.tables import kinds_note
+from fog_learning.data.tokens import TextTokenizer
+from fog_learning.job.pretrained import Pretrained
+from fog_learning.models.pretrained.base_file import find_base, read_description
+from fog_learning.training.backends.outline import ReadDataset
+
+Array = np.ndarray[Any, Any]
+
+
+def reader_for(section: Pretrained | None, files: Mapping[str, str], read: ReadDataset) -> ReadDataset:
+    """Wrap `read`, unless the job has no pretrained model. It then raises DataError for data of the wrong kind. files: as of `find_base`."""
+    if section is None:
+        return read
+
+    def wrapped(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: Columns) -> Dataset:
+        if (image := section.pinned.image) is not None:
+            dataset = _as_pixels(read(name, paths, env, replace(columns, image_input=image)), image, section.source)
+        else:
+            tokenizer = TextTokenizer(read_description(find_base(section, files), section.source).tokenizer, section.max_tokens)
+            named = replace(columns, kinds=((columns.features[0], "word"),)) if columns.features else columns
+            dataset = _as_tokens(read(name, paths, env, named), tokenizer, section.source)
+        return replace(dataset, scale=AS_STORED)
+
+    return wrapped
+
+
+def _as_pixels(dataset: Dataset, image: ImageInput, source: str) -> Dataset:
+    if dataset.image == image:
+        return dataset
+    shape, dtype = dataset.input_shape, dataset.train_x.dtype
+    if dtype != np.uint8 or len(shape) != 3 or shape[0] not in (1, 3):
+        raise DataError(
+            f"{source} takes images, but data set {dataset.name} has examples of shape {shape} in {dtype}; give a folder of images for each "
+            "class, or an array of images in uint8"
+        )
+    parts: dict[str, Any] = {key: LazyRows(_Resized(x := getattr(dataset, key), image), np.arange(len(x))) for key in ("train_x", "test_x")}
+    return replace(dataset, image=image, **parts)
+
+
+class _Resized:
+    """A RowReader over the images of an array."""
+
+    dtype: np.dtype[Any] = np.dtype(np.uint8)
+    augments = False
+
+    def __init__(self, x: Array, image: ImageInput) -> None:
+        self._x, self._image = x, image
+        self.row_shape: tuple[int, ...] = image.shape
+
+    def read(self, rows: Array, seeds: Array | None = None) -> Array:
+        from PIL import Image
+
+        result = np.empty((len(rows), *self.row_shape), self.dtype)
+        for row, pixels in zip(result, np.asarray(self._x[rows]), strict=True):
+            row[...] = fitted(Image.fromarray(pixels[0] if len(pixels) == 1 else pixels.transpose(1, 2, 0)), self._image)
+        return result
+
+
+def _as_tokens(dataset: Dataset, tokenizer: TextTokenizer, source: str) -> Dataset:
+    """The reader of tables holds a text as its place among the words of its column."""
+    texts = [column for column in dataset.columns if column.kind == "word"]
+    texts = [column for column in texts if column.name.lower() == "text"] or texts
+    if not texts:
+        raise DataError(f"{source} takes text, but data set {dataset.name} has no column with any; give a table with a text and a label in each row")
+    if len(texts) > 1:
+        raise DataError(f"data set {dataset.name}: the text may be in {listed(each.name for each in texts)}; name its column in data.features")
+    name, tokens = texts[0].name, tokenizer(texts[0].words)
+    train, test = (tokens[x[:, dataset.features.index(name)].astype(np.int64)] for x in (dataset.train_x, dataset.test_x))
+    notes = [note for note in dataset.notes if note not in kinds_note(dataset.columns)]
+    if others := [each for each in dataset.features if each != name]:
+        notes.append(f"{dataset.origin}: the model reads the column {name}, and not {listed(others)}")
+    if full := int((train[:, -1] >= 0).sum()):
+        notes.append(
+            f"{dataset.origin}: {full} of {len(train)} texts reach the {tokenizer.max_tokens} tokens at which they are cut (model.max_tokens)"
+        )
+    return replace(dataset, train_x=train, test_x=test, features=(), columns=(), text=TextInput(tokenizer.max_tokens, name), notes=tuple(notes))
