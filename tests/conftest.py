@@ -20,6 +20,7 @@ __all__ = ["broker", "real_data"]
 os.environ.pop("FOGLEARN_DATA", None)  # otherwise agents open these data sets as well
 _CACHE = tempfile.TemporaryDirectory(prefix="foglearn-tests-")
 os.environ["XDG_CACHE_HOME"] = _CACHE.name  # otherwise experiments resume from the runs of the person who tests
+os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
 for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
     os.environ.setdefault(_name, "1")  # the tests run in parallel already, and idle threads of these libraries spin
 

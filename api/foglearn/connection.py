@@ -179,7 +179,7 @@ class Fleet:
             tier: The tiers whose nodes serve; by default thing and edge.
             site: Only nodes of these sites.
             nodes: The nodes by name, in place of `tier`.
-            precision: float32, or float16 or int8 once the version has that export.
+            precision: float32, float16 or int8. A node exports the version first if it has to.
             name: The job's name; by default serve-NAME.
             changes: Further keys of the serving job, such as `{"method.cut": "auto"}`.
             timeout: Seconds after which to stop waiting; by default there is no limit.
@@ -198,7 +198,8 @@ class Fleet:
         select = {key: [value] if isinstance(value, str) else list(value) for key, value in chosen.items() if value}
         job = submission.serving_job(model) | ({"nodes": {"select": select}} if select else {})
         job["model"]["precision"] = precision
-        return Job(self._client, submission.submit_now(self._client, self._spec(job, name, changes)).job, serves=True).wait(timeout=timeout)
+        submitted = submission.start_serving(self._client, self._spec(job, name, changes), at_most_s=timeout)
+        return Job(self._client, submitted.job, serves=True).wait(timeout=timeout)
 
     def infer(self, model: str, rows: Any, *, node: str = "", timeout: float = 10.0) -> Prediction:
         """Send samples to a served model. The requests go through the broker, so the nodes need not be reachable from here.
@@ -207,7 +208,7 @@ class Fleet:
             model: NAME for the version that is served, or NAME:N or NAME:TAG.
             rows: Raw, unscaled samples along the first axis: an array, a tensor or nested lists. A model of a table also takes a DataFrame or
                 a dict of its columns by name, with words, booleans, times, and None for a missing value. A model with several inputs takes a
-                dict of them by name.
+                dict of them by name. One that was trained on image files takes a list of their paths or contents, and a text model a list of texts.
             node: Ask only this node; by default any, and the next if it fails.
             timeout: Seconds for each request including retries. A request has at most 256 samples.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -16,6 +17,7 @@ from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.serving.inference.messages import InferAnswer, InferTensor
 from fog_learning.serving.inference.scores import class_probabilities
 from foglearn.inference import InferenceClient
+from foglearn.media import media_array, media_requests
 
 if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]
@@ -76,6 +78,8 @@ class Prediction:
 
 def input_arrays(rows: Any, signature: Signature) -> list[Array]:
     """The array of each input, from one array, a dict of them by name, or a DataFrame or dict of columns. ConfigError if they do not fit."""
+    if (media := media_array(rows, signature)) is not None:
+        return [media]
     names = [spec.name for spec in signature.inputs]
     if is_by_name(rows, signature) if isinstance(rows, Mapping) else signature.features and hasattr(rows, "columns"):
         rows = _from_columns(rows, signature)
@@ -163,8 +167,16 @@ def _strings(where: str, value: Any) -> Array:
 def predict(model: InferenceClient, arrays: list[Array], id: str, deadline_s: float) -> Prediction:
     """Ask about the arrays of all inputs. deadline_s: of each request. Errors of `InferenceClient.infer`."""
     replies, version = [], 0
-    for number, inputs in enumerate(_requests(arrays, model.signature)):
-        replies.append(model.infer(inputs, f"{id}-{number}" if id and number else id, deadline_s, version))
+    media = model.signature.takes_media and arrays[0].dtype == object
+    requests = media_requests(arrays[0], model.signature) if media else (iter([inputs]) for inputs in _requests(arrays, model.signature))
+    for number, forms in enumerate(requests):
+        ask, inputs = partial(model.infer, id=f"{id}-{number}" if id and number else id, deadline_s=deadline_s, version=version), next(forms)
+        try:
+            replies.append(ask(inputs))
+        except ConfigError:
+            if (other := next(forms, None)) is None:
+                raise
+            replies.append(ask(other))
         version = replies[0][1].version  # during a rollout, too, one version answers for all rows
     signature, nodes = model.signature_of(version), tuple(sorted({node for node, _ in replies}))
     return Prediction(_joined(replies, signature), tuple(signature.classes), model.route.model, version, nodes, replies[0][1].id, signature)

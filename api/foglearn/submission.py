@@ -68,6 +68,15 @@ def submit_now(client: Client, spec: dict[str, Any]) -> Submitted:
     return submit(client, spec)
 
 
+def start_serving(client: Client, spec: dict[str, Any], note: Note = lambda text: None, at_most_s: float | None = None) -> Submitted:
+    """As `submit_now`, for a job that serves, whose version a node exports first if it has to."""
+    from foglearn.exporting import ensure_export
+
+    model = spec["model"]
+    exported = ensure_export(client, model["registry"], model.get("precision", "float32"), note, at_most_s)
+    return submit_now(client, {**spec, "model": {**model, "registry": exported}})
+
+
 def serving_job(model: str) -> dict[str, Any]:
     """The least job that serves a version of the registry. ConfigError if the text cannot name one."""
     return {"name": f"serve-{split_reference(model)[0]}"[:32], "method": {"name": "serve"}, "model": {"registry": model}}

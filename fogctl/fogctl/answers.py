@@ -19,6 +19,7 @@ from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.results.loaded import LoadedModel, load
 from fog_learning.serving.results.result_file import Supplied, assumptions
+from fogctl.media_rows import asked_media
 from fogctl.raw_rows import posted_rows, served_form
 from fogctl.request_rows import WHOLE, anomaly_answers, fitting_rows, posted_request, row_answers, source_files
 
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]
 
 BATCH: Final = 512
+MEDIA_BATCH: Final = 8
 
 
 def answers(
@@ -85,6 +87,9 @@ def _asked(place: Path, model: LoadedModel, source: str, format: TableFormat) ->
         windows=(inputs and inputs.windows) or None,
     )
     columns = columns if model.threshold is None else replace(columns, numbers=False, labelled=False)
+    if not model.sources and (media := asked_media(place, columns, model.image, model.text)):
+        return media
+    columns = replace(columns, image_input=inputs.image) if inputs and inputs.image and inputs.image.shape == shape else columns
     if model.card.version1 and model.card.model.get("name") == "mlp" and len(shape) == 1:  # the weights give only the number of values
         asked = load_asked(place, columns, shape)
         if asked.x[0].size == shape[0]:
@@ -100,6 +105,10 @@ def _finite(place: Path, asked: Asked) -> Asked:
 
 def _outputs(model: LoadedModel, x: Mapping[str, Array], rows: Mapping[str, Array]) -> torch.Tensor:
     """(examples, outputs) of the model. x: by source. rows: each example's row there, -1 for none."""
+    if WHOLE in x and x[WHOLE].dtype == object:
+        examples = x[WHOLE][rows[WHOLE]].tolist()
+        with torch.no_grad():
+            return torch.cat([model(examples[first : first + MEDIA_BATCH]) for first in range(0, len(examples), MEDIA_BATCH)])
     there = np.stack([each >= 0 for each in rows.values()], axis=1)
     order, outputs = [], []
     with torch.no_grad():

@@ -21,6 +21,7 @@ from fog_agent.http.errors import HttpError
 from fog_agent.http.request import PostedRequest, parse_request
 from fog_common.errors import ConfigError
 from fog_common.wire.inputs import InputColumn
+from fog_common.wire.media import TextInput
 from fog_common.wire.serving import Signature
 from fog_learning.data import Columns
 from fog_learning.data.choice import listed
@@ -60,10 +61,13 @@ def table_format(settings: Sequence[str]) -> TableFormat:
         raise ConfigError(f"--format: {error}; expected KEY=VALUE with one of the keys {keys}; see `fogctl docs tables`") from None
 
 
-def with_input(words: Sequence[str], answer: Callable[[Sequence[str]], dict[str, Any]]) -> dict[str, Any]:
-    """Call `answer` with the words of the command, for `-` with a file that holds standard input. Notes and errors speak of what the user typed."""
+def with_input(words: Sequence[str], answer: Callable[[Sequence[str]], dict[str, Any]], text: TextInput | None = None) -> dict[str, Any]:
+    """Call `answer` with the words of the command, for `-` with a file that holds standard input. Notes and errors speak of what the user typed.
+
+    text: of a model for which standard input has a text on each line, unless its first line is a header with that column.
+    """
     piped = list(words) == ["-"]
-    with _piped() if piped else nullcontext("") as file:
+    with _piped(text) if piped else nullcontext("") as file:
 
         def typed(text: str) -> str:
             return (text.replace(file, "standard input") if piped else text).replace("data.format.", "--format ")
@@ -78,12 +82,15 @@ def with_input(words: Sequence[str], answer: Callable[[Sequence[str]], dict[str,
 
 
 @contextmanager
-def _piped() -> Iterator[str]:
+def _piped(text: TextInput | None) -> Iterator[str]:
     content = sys.stdin.buffer.read()
     if not content.strip():
         raise ConfigError("standard input is empty; pipe samples into it, or name a FILE")
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "stdin" + next(suffix for pattern, suffix in SUFFIXES.items() if re.match(pattern, content)))
+        header = re.split("[,;\t]", content.partition(b"\n")[0].decode("utf-8-sig", "replace").replace('"', "").strip())
+        if text is not None and file.suffix == ".csv" and text.column not in header:
+            file = file.with_suffix(".txt")
         file.write_bytes(content)
         yield str(file)
 

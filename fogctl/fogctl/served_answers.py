@@ -17,8 +17,9 @@ from fog_learning.data.prediction_inputs import Asked, matched
 from fog_learning.data.served_columns import column_inputs, inputs_are_columns
 from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.inference.arrays import tensor_array
-from fog_learning.serving.inference.checks import request_problem
-from fog_learning.serving.inference.messages import InferRequest
+from fog_learning.serving.inference.checks import is_media, request_problem
+from fog_learning.serving.inference.messages import InferRequest, unpacked_bytes, unpacked_texts
+from fogctl.media_rows import asked_media
 from fogctl.raw_rows import rows_by_input, served_rows, takes_raw_rows
 from fogctl.request_rows import WHOLE, anomaly_answers, fitting_rows, posted_request, row_answers, source_files
 from foglearn.inference import InferenceClient
@@ -72,6 +73,9 @@ def _read(words: Sequence[str], signature: Signature, format: TableFormat) -> tu
     places = source_files(words, [spec.name for spec in specs] if len(specs) > 1 and not raw else ())
     if WHOLE in places and (posted := _posted(places[WHOLE], signature)):
         return matched({WHOLE: posted[0]})[0], posted[1]
+    columns = Columns(numbers=not (signature.classes or signature.label or _finds_anomalies(signature)), format=format)
+    if WHOLE in places and (media := asked_media(places[WHOLE], columns, signature.image or None, signature.text or None)):
+        return matched({WHOLE: media})[0], [media.x]
     if raw or (WHOLE in places and inputs_are_columns(signature)):
         columns = Columns(features=signature.features, numbers=not (signature.classes or signature.label), format=format)
         asked, arrays = (served_rows if raw else rows_by_input)(places[WHOLE], columns, signature)
@@ -103,6 +107,9 @@ def _posted(file: Path, signature: Signature) -> tuple[Asked, list[Array]] | Non
         return None
     if problem := request_problem(InferRequest(request.inputs), signature):
         raise ConfigError(f"{file}: {problem}")
+    if is_media(request.inputs, signature):
+        examples = np.array((unpacked_bytes if signature.image else unpacked_texts)(request.inputs[0].data, request.inputs[0].shape[0]), object)
+        return Asked(examples, ()), [examples]
     arrays = [tensor_array(tensor) for spec in signature.inputs for tensor in request.inputs if tensor.name == spec.name]
     order = () if request.by_name else tuple(column.name for _, columns in column_inputs(signature) for column in columns)
     return Asked(np.atleast_1d(arrays[0]), (), order=order), arrays

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import csv
 import json
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import numpy as np
 from PIL import Image
@@ -57,3 +60,10 @@ def write_texts(folder: Path, rows: int = 60, column: str = "report") -> Path:
             label = list(WORDS)[at % 2]
             writer.writerow([at, (", " if at % 5 else "\n").join(random.choice(WORDS[label], random.randint(3, 7))), label])
     return folder
+
+
+def posted(url: str, body: bytes, kind: str = "") -> tuple[int, dict]:
+    with closing(HTTPConnection(urlsplit(url).netloc, timeout=60)) as connection:
+        connection.request("POST", urlsplit(url).path, body, {"Content-Type": kind})
+        response = connection.getresponse()
+        return response.status, json.load(response)

@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_agent.http.errors import HttpError
-from fog_agent.http.request import ID_CHARS, PostedRequest, parse_request
+from fog_agent.http.request import ID_CHARS, PostedRequest, media_tensor, parse_request
 from fog_agent.http.response import encode_answer, needed_outputs
 from fog_common.wire.serving import Signature
 from fog_common.wire.types import Word
@@ -23,8 +23,8 @@ BINARY: Final = 1
 """First byte of the binary form; no JSON begins with it."""
 REQUEST_HEAD: Final = struct.Struct("<BBHI")  # BINARY, coding of the values, deadline in ms, id
 REPLY_HEAD: Final = struct.Struct("<BxHII")  # BINARY, status, id, version
-AS_MODEL, AS_BYTES = 0, 1
-"""Codings: the datatype of the model's input, or one unsigned byte for each FP32 value."""
+AS_MODEL, AS_BYTES, AS_FILE = 0, 1, 2
+"""Codings: the datatype of the model's input, one unsigned byte for each FP32 value, or one image file or text."""
 PIECE: Final = 16_384
 """Bytes that are widened at once."""
 
@@ -70,6 +70,8 @@ class BinaryForm(Struct, frozen=True, gc=False):
         if len(signature.inputs) > 1 or spec.datatype == "BYTES" or not spec.shape or min(spec.shape[1:], default=1) < 1:
             raise HttpError("bad_input", "the binary form is for models with one input whose samples have a fixed size; send JSON")
         _, coding, deadline_ms, _ = REQUEST_HEAD.unpack_from(payload)
+        if coding == AS_FILE and signature.takes_media:
+            return self, InferRequest((media_tensor(payload[REQUEST_HEAD.size :], signature),), str(self.id or ""), deadline_s=deadline_ms / 1000)
         if coding != AS_MODEL and (coding, spec.datatype) != (AS_BYTES, "FP32"):
             raise HttpError("bad_input", f"the second byte must be {AS_MODEL} ({spec.datatype}), or {AS_BYTES} (one byte per value) if that is FP32")
         data, row_values = payload[REQUEST_HEAD.size :], prod(spec.shape[1:])

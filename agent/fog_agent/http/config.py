@@ -21,7 +21,7 @@ class HttpConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """A PEM file with the server's certificate chain. With `tls_cert` and `tls_key`, the server accepts only HTTPS."""
     tls_key: str = ""
     """A PEM file with the private key for `tls_cert`. The key must not have a password."""
-    max_body_mb: Annotated[float, Meta(ge=0.001, le=1000)] = 4.0
+    max_body_mb: Annotated[float, Meta(ge=0.001, le=1000)] = 8.0
     """The largest request body in MB, both before and after decompression. All open requests together may use four times as much, and
     further large ones wait for their turn, up to `client_timeout_s`."""
     max_connections: Annotated[int, Meta(ge=1, le=900)] = 128

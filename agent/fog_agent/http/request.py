@@ -6,7 +6,9 @@ docs/protocol/extension_binary_data.md.
 
 from __future__ import annotations
 
+import re
 import struct
+from base64 import b64decode
 from codecs import BOM_UTF8
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
@@ -22,8 +24,8 @@ from fog_agent.http.values import binary_values, from_json, json_values, struct_
 from fog_common.wire.serving import Datatype, ServedColumn, Signature, TensorSpec
 from fog_common.wire.types import FEW, LARGEST, Dims, Whole, Word
 from fog_learning.data.served_columns import cells, column_inputs, fits, is_by_name, lacking_columns
-from fog_learning.serving.inference.checks import ITEM_BYTES
-from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, MOST_TEXTS, InferTensor, packed_texts
+from fog_learning.serving.inference.checks import IMAGE_STARTS, ITEM_BYTES
+from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, MOST_TEXTS, InferTensor, packed_bytes, packed_texts, unpacked_bytes
 
 MOST_CELLS: Final = 200_000
 """Values of a request by name. Each becomes an object, on the thread of the server."""
@@ -128,6 +130,7 @@ class PostedRequest(Struct, frozen=True, gc=False):
 
 
 _REQUEST: Final = msgspec.json.Decoder(_Request)
+_OBJECT: Final = re.compile(rb"(\xef\xbb\xbf)?\s*\{")
 _NO_DATA: Final = (Raw(), Raw(b"null"))
 _SHAPE: Final = msgspec.json.Decoder(Dims)
 _DATATYPES: Final[dict[str, Datatype]] = {name: name for name in ITEM_BYTES}
@@ -138,8 +141,11 @@ def parse_request(
 ) -> PostedRequest:
     """json_length: the header JSON_LENGTH, if there is one. limit_bytes: of all tensors. signature: of the model, whose columns may be named.
 
+    A body that is no JSON object is one image or text, if the model takes such.
     HttpError (400, 413) without a value of a tensor in it.
     """
+    if json_length is None and signature is not None and not _OBJECT.match(body) and (signature.takes_media or body.startswith(IMAGE_STARTS)):
+        return PostedRequest((media_tensor(body, signature),), "", {}, {}, False, 0.0)
     if json_length is not None and not (json_length.isdigit() and len(json_length) < 20 and 0 < int(json_length) <= len(body)):
         raise _bad(f"{JSON_LENGTH} must be the length of the JSON with which the body of {len(body)} bytes begins")
     at = len(body) if json_length is None else int(json_length)
@@ -154,6 +160,8 @@ def parse_request(
             data = None
             if (declared := _binary_bytes(given, size, len(body) - at)) is not None:
                 data, at = body[at : at + declared], at + declared
+            elif datatype == "BYTES" and signature is not None and signature.image:
+                data = _from_base64(_json_data(given, datatype, shape, False), prod(shape))
             if signature is not None and given.name in named:
                 if (total_cells := total_cells + prod(shape)) > MOST_CELLS:
                     raise HttpError("too_large", f"columns by name may have {MOST_CELLS} values; send fewer samples at a time")
@@ -176,6 +184,22 @@ def parse_request(
         raise _bad("parameter binary_data_output must be true or false")
     deadline_s = _amount(parameters, "deadline_s") or _amount(parameters, "timeout") / 1e6
     return PostedRequest(tuple(inputs), request.id or "", parameters, _outputs(request, binary), binary, deadline_s, bool(named))
+
+
+def media_tensor(content: bytes, signature: Signature) -> InferTensor:
+    """The input of a request that is nothing but one image file or one text. HttpError if the model takes no such thing."""
+    if not signature.image and (content.startswith(IMAGE_STARTS) or not signature.text):
+        takes = "text" if signature.text else "numbers, since it was not trained on image files; `fogctl infer` converts a file of its size"
+        raise _bad(f"the request is a file, but the model takes {takes}")
+    return InferTensor(signature.inputs[0].name, "BYTES", (1,), packed_bytes([content.removeprefix(BOM_UTF8)]))
+
+
+def _from_base64(data: bytes, count: int) -> bytes:
+    """Line breaks and the prefix of a data URL are allowed. ValueError."""
+    try:
+        return packed_bytes(b64decode(text.rpartition(b"base64,")[2].translate(None, b"\r\n"), validate=True) for text in unpacked_bytes(data, count))
+    except ValueError:
+        raise ValueError("an image in JSON must be its file in base64") from None
 
 
 def _named_columns(request: _Request, signature: Signature | None) -> frozenset[str]:

@@ -25,7 +25,14 @@ ORDER: Final = "column_order"
 
 def model_metadata(offering: Offering, signature: Signature) -> dict[str, Any]:
     named = [{"name": CLASS, "datatype": "BYTES", "shape": signature.outputs[0].shape[:1]}] if _names_classes(signature) else []
-    names = {"classes": signature.classes, "features": signature.features, "columns": signature.columns, "windows": signature.windows}
+    names = {
+        "classes": signature.classes,
+        "features": signature.features,
+        "columns": signature.columns,
+        "windows": signature.windows,
+        "image": signature.image,
+        "text": signature.text,
+    }
     return {
         "name": offering.model,
         "versions": [str(version) for version in sorted(offering.signatures)],

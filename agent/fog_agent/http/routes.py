@@ -133,9 +133,11 @@ class InferenceApp:
         self, names: Mapping[str, str], headers: Mapping[bytes, bytes], body: RequestBody, receive: Receive, arrived: bool
     ) -> tuple[Response, float | None]:
         """(the response, seconds of queue and compute; None if the task has refused the request, and counted it)."""
-        _chosen(self._worker.offering, names)
-        if headers.get(b"content-type", b"").partition(b";")[0].strip().lower() not in MEDIA_TYPES:
-            raise HttpError("unsupported", "Content-Type: expected application/json or application/octet-stream; `fogctl infer` sends files")
+        takes_images = _chosen(self._worker.offering, names)[1].image
+        kind = headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
+        if kind not in MEDIA_TYPES and not (takes_images and kind.startswith(b"image/")):
+            hint = "send an image as the whole body: curl --data-binary @FILE" if takes_images else "`fogctl infer` sends files"
+            raise HttpError("unsupported", f"Content-Type: expected application/json or application/octet-stream; {hint}")
         content = await body.read(headers, receive, arrived)
         offering = self._worker.offering
         number, signature = _chosen(offering, names)

@@ -21,16 +21,19 @@ class Opened(Struct, frozen=True):
 
 def open_later(sets: Mapping[str, str], on_event: Callable[[Opened], None]) -> None:
     """Open data sets in the background. sets: name -> path."""
-    threading.Thread(target=lambda: on_event(Opened(tuple(opened(sets)))), name="data sets", daemon=True).start()
+    threading.Thread(target=lambda: on_event(Opened(tuple(opened(sets, headers=True)))), name="data sets", daemon=True).start()
 
 
-def opened(sets: Mapping[str, str]) -> list[Contents]:
-    """Contents of data sets, by name. Only their names if this machine lacks numpy, which reads them."""
+def opened(sets: Mapping[str, str], headers: bool = False) -> list[Contents]:
+    """Contents of data sets, by name. Only their names if this machine lacks numpy, which reads them.
+
+    headers: of images and large arrays nothing else is read.
+    """
     readable = importlib.util.find_spec("numpy") is not None
-    return [_opened(name, sets[name]) if readable else Contents(name) for name in sorted(sets)]
+    return [_opened(name, sets[name], headers) if readable else Contents(name) for name in sorted(sets)]
 
 
-def _opened(name: str, path: str) -> Contents:
+def _opened(name: str, path: str, headers: bool) -> Contents:
     """Each set has a process of its own, so that one that needs more memory than there is ends only its reader."""
-    output, failure = run_module("fog_learning.data.contents", name, path)
+    output, failure = run_module("fog_learning.data.contents", name, path, *["headers"] * headers)
     return Contents(name, problem=f"{path} cannot be opened: {failure}") if failure else msgspec.json.decode(output, type=Contents)

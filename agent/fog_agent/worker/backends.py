@@ -22,6 +22,7 @@ from fog_common.runtime.peers import groups_on
 from fog_common.wire.messages import DesiredJob, TaskState, WorkerState
 from fog_common.wire.modules import pinned_modules
 from fog_common.wire.projects import STRATEGY_BARRED, ShippedProject, job_learner_files, job_strategy_files
+from fog_common.wire.serving import MeasuredMemory
 from fog_learning.core.backend import Backend, open_backend
 from fog_learning.core.registry import method_of
 from fog_learning.job.pretrained import is_pretrained
@@ -126,16 +127,27 @@ def _unpacked(setup: WorkerSetup, project: ShippedProject, name: str) -> Path:
 
 
 def with_providers(state: WorkerState, backend: Backend) -> WorkerState:
-    """The worker's report, with the execution providers of each task that has loaded a model."""
+    """The worker's report, with the execution providers and the measured memory of each task that has loaded a model."""
     if (providers := getattr(backend, "providers", None)) is None:
         return state
+
+    opened = getattr(backend, "opened", ())
+    memory = MeasuredMemory(opened[0], peak, getattr(backend, "most_rows", 0)) if len(opened) == 1 and (peak := _peak_bytes()) else UNSET
 
     def told(task: TaskState) -> TaskState:
         if task.serving is None or not task.serving.loaded:
             return task
-        return replace(task, serving=replace(task.serving, provider=providers.state(task.serving.answering)))
+        return replace(task, serving=replace(task.serving, provider=providers.state(task.serving.answering), memory=memory))
 
     return replace(state, tasks=tuple(map(told, state.tasks)))
+
+
+def _peak_bytes() -> int:
+    """Of this process; 0 without /proc. `getrusage` would count that of the parent, too."""
+    try:
+        return int(Path("/proc/self/status").read_bytes().partition(b"VmHWM:")[2].split()[0]) * 1024
+    except (OSError, IndexError):
+        return 0
 
 
 def _end(why: str) -> None:

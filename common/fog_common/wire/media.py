@@ -8,7 +8,7 @@ from msgspec import Meta, Struct
 
 from fog_common.wire.types import Text
 
-Side = Annotated[int, Meta(ge=1, le=16_384)]
+Side = Annotated[int, Meta(ge=1, le=65_535)]
 Fit = Literal["crop", "pad", "stretch"]
 Resample = Literal["nearest", "lanczos", "bilinear", "bicubic", "box", "hamming"]
 """In the order of Pillow's numbers."""

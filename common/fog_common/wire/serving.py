@@ -21,6 +21,8 @@ Datatype = Literal["BOOL", "UINT8", "UINT16", "UINT32", "UINT64", "INT8", "INT16
 """As the Open Inference Protocol names them. BYTES are strings in UTF-8."""
 Provider = Literal["tensorrt", "cuda", "openvino", "cpu"]
 """The execution providers of ONNX Runtime that a node may use. All compute on the node itself, which that of Azure does not."""
+MAX_BATCH: Final = 32
+"""Rows of a batch, unless the job says otherwise."""
 ACCELERATORS: Final = ("tensorrt", "cuda", "openvino")
 """In the order in which a node tries them."""
 
@@ -128,6 +130,10 @@ class Signature(Struct, frozen=True):
         return (1,) in firsts and firsts <= {(1,), (-1,)}
 
     @property
+    def takes_media(self) -> bool:
+        return self.image is not UNSET or self.text is not UNSET
+
+    @property
     def has_strings(self) -> bool:
         return any(spec.datatype == "BYTES" for spec in (*self.inputs, *self.outputs))
 
@@ -183,6 +189,20 @@ class ExitTable(Struct, frozen=True):
     counts: Annotated[tuple[ExitCounts, ...], Meta(max_length=2**MOST_EXITS - 1)]
 
 
+class SessionMemory(Struct, frozen=True):
+    """The parts of the estimate for a session."""
+
+    load_bytes: Whole
+    """The peak while it opens."""
+    held_bytes: Whole
+    """What stays after that."""
+    row_bytes: Whole
+    """The tensors that are alive at once, for each row of a batch."""
+
+    def for_batch(self, rows: int) -> int:
+        return max(self.load_bytes, self.held_bytes + rows * self.row_bytes)
+
+
 class Export(Struct, frozen=True):
     """A version of a model as ONNX files of one precision."""
 
@@ -190,7 +210,7 @@ class Export(Struct, frozen=True):
     whole: StoredFile
     signature: Signature
     memory_bytes: Whole = 0
-    """Estimate for a session, beyond the worker's own memory."""
+    """Estimate for a session with batches of 32 rows, beyond the worker's own memory."""
     flops: Amount = 0.0
     """Of one row; 0: unknown."""
     blocks: Annotated[dict[Word, StoredFile], Meta(max_length=FEW)] = {}
@@ -207,6 +227,12 @@ class Export(Struct, frozen=True):
     """None until a node has measured it."""
     notes: Texts | UnsetType = UNSET
     """For the person who has pushed the file: what of it is not used, and what a client has to mind."""
+    memory: SessionMemory | UnsetType = UNSET
+    """UNSET in an export of an earlier release."""
+
+    def session_bytes(self, rows: int) -> int:
+        """The estimate for batches of so many rows."""
+        return self.memory.for_batch(rows if self.signature.batches else 1) if self.memory else self.memory_bytes
 
 
 class Release(Struct, frozen=True):
@@ -263,6 +289,8 @@ class Deployment(Struct, frozen=True):
     others: Annotated[tuple[Release, ...], Meta(max_length=FEW)] = ()
     links: Annotated[tuple[Task, ...], Meta(max_length=MANY)] = ()
     """Segments to which the node may have to send activations. It measures the way there."""
+    max_batch: Whole | UnsetType = UNSET
+    """Fewer rows than `method.max_batch`, if the node has no memory for more."""
 
     @property
     def releases(self) -> tuple[Release, ...]:
@@ -293,6 +321,15 @@ class ProviderState(Struct, frozen=True):
     """For a person: why a preferred one is not used."""
 
 
+class MeasuredMemory(Struct, frozen=True):
+    """The peak of a worker that has loaded one version only."""
+
+    version: Whole
+    peak_bytes: Whole
+    rows: Whole
+    """Of its largest run so far."""
+
+
 class ServingState(Struct, frozen=True):
     """What a task that serves tells the coordinator."""
 
@@ -317,3 +354,5 @@ class ServingState(Struct, frozen=True):
     """Of a task that runs blocks."""
     provider: ProviderState | UnsetType = UNSET
     """Of the version that answers, or of a helper's blocks. A live worker adds it."""
+    memory: MeasuredMemory | UnsetType = UNSET
+    """A live worker adds this, too."""

@@ -116,6 +116,8 @@ def _member(job: Job, node: Node) -> ServerShown:
     if report is not None and not notes and not report.loading and job.seating.on(node.node)[0].slot < 0:
         return ServerShown(node=node.node, state="helping", provider=provider, provider_note=why)
     if report is not None and report.answering:
+        if job.serving is not None and (memory := job.serving.memory.get(node.node)) and memory.max_batch:
+            notes.append(f"its batches are limited to {memory.max_batch} instead of {job.max_batch}, to fit its memory")
         url, note = report.url if _URL.fullmatch(report.url) else "", "; ".join(filter(None, [*notes, report.why_no_url]))
         return ServerShown(
             node=node.node,

@@ -152,6 +152,8 @@ def _unequal_forms(data: str, examples: Mapping[str, ExampleSet]) -> str:
     if len(forms) > 1:
         every = [examples[nodes[0]] for nodes in forms]
         groups = "; ".join(f"{_have(nodes)} {_formed(examples[nodes[0]], *every)}" for nodes in forms)
+        if any(each.image for each in every):
+            return f"the nodes' images differ: {groups}; set model.input_shape, to which all are then resized"
         return f"the nodes' examples differ: {groups}; give every node the same columns, or choose common ones with data.features"
     kinds = {name: dict(zip(each.features, kinds_of(each), strict=False)) for name, each in examples.items()}
     for column in examples[forms[0][0]].features if any(each.columns for each in examples.values()) else ():
@@ -162,6 +164,9 @@ def _unequal_forms(data: str, examples: Mapping[str, ExampleSet]) -> str:
     if other := next((pair for pair in reversed(cuts) if not pair[1].fits(cuts[0][1])), None):
         groups = "; ".join(f"{name} has {windows}" for name, windows in (cuts[0], other))
         return f"the nodes' windows differ: {groups}; resample the rows to one rate, and write their times in one unit"
+    if len(media := _alike({name: (each.image, each.text) for name, each in examples.items() if each.image or each.text})) > 1:
+        groups = "; ".join(f"{_have(nodes)} {examples[nodes[0]].image or examples[nodes[0]].text}" for nodes in media)
+        return f"the nodes read their images or texts in different ways: {groups}; name the column of a text in data.features"
     usual = _alike({name: each.shift for name, each in examples.items()})
     if len(usual) > 1:
         groups = "; ".join(f"{_have(nodes)} {'bytes' if examples[nodes[0]].shift else 'other values'}" for nodes in usual)

@@ -186,8 +186,12 @@ def unable(node: Node, role: str, job: Job) -> Refusal | None:
 
 def unfit_for(node: Node, served: ServedVersion, job: Job) -> Refusal | None:
     """A node of a serving job cannot load this version beside the one that answers."""
-    need = served.export.memory_bytes - (job.serving.active.export.memory_bytes if job.serving is not None else 0)  # the rest is kept for it
-    cut = job.serving is not None and job.serving.cutting is not None and job.serving.cutting.plan.is_cut  # the node gets what fits
+    memory = job.serving.memory.get(node.node) if job.serving is not None else None
+    rows = (memory.max_batch if memory else 0) or job.max_batch
+    need = served.export.session_bytes(rows) - (
+        job.serving.active.export.session_bytes(rows) if job.serving is not None else 0
+    )  # the rest is kept for it
+    cut = job.serving is not None and job.serving.is_cut  # the node gets what fits
     return _unsuited(node, served) or (None if node.free_bytes is None or cut else _too_little(need, node.free_bytes))
 
 

@@ -8,7 +8,7 @@ from fog_common.wire.api.rollouts import RolloutPhase, RolloutPolicy
 from fog_common.wire.serving import Deployment
 from fog_coordinator.serving.cuts import CutChoice, Cutting, EntryCuts
 from fog_coordinator.serving.rollout import NodeTrial, Rollout
-from fog_coordinator.serving.state import ServedVersion, Serving
+from fog_coordinator.serving.state import NodeMemory, ServedVersion, Serving
 from fog_coordinator.state.jobs import Job
 
 FORGOTTEN: Final = "the reason was lost with the coordinator's journal"
@@ -24,7 +24,9 @@ def adopted_serving(now: float, job: Job, node: str, shown: Deployment, view: in
         if serving is not None and _is_open(serving) and serving.active.version == stable.version:
             serving.active = active
         else:
-            serving = Serving(shown.model, active)
+            serving = Serving(shown.model, active, memory=serving.memory if serving else {})
+    if shown.max_batch:
+        serving.memory.setdefault(node, NodeMemory(shown.max_batch))
     if shown.stable is not None and stable.version == serving.active.version and _is_open(serving):
         kept = shown.active.version
         old, new = sorted((kept, stable.version))

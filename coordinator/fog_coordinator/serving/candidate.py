@@ -44,6 +44,8 @@ def checked_candidate(job: Job, version: ModelVersion, policy: RolloutPolicy, mo
 
 def _changes(old: Signature, new: Signature) -> Iterator[str]:
     """Names that one version does not know are not a change."""
+    if (old.image and not new.image) or (old.text and not new.text):
+        yield f"it takes no {'image files' if old.image else 'text'}"
     if old.windows and new.windows:
         same_cut = replace(new.windows, step=old.windows.step, skips_missing=old.windows.skips_missing).fits(old.windows)
         if not same_cut or (old.windows.forecast and old.windows.label != new.windows.label):

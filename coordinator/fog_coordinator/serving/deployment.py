@@ -16,7 +16,8 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
         return None
     seat = next(iter(job.seating.on(node)), None)
     if serving.cutting is None or seat is None:
-        return _of_entry(serving, node, "" if seat is None else seat.task)
+        whole, memory = _of_entry(serving, node, "" if seat is None else seat.task), serving.memory.get(node)
+        return replace(whole, max_batch=memory.max_batch) if memory and memory.max_batch else whole
     if seat.slot < 0:
         return _of_segment(serving, serving.cutting, seat.task)
     cutting, whole = serving.cutting, _of_entry(serving, node, seat.task)

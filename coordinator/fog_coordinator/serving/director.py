@@ -18,6 +18,7 @@ from fog_common.wire.text import listed
 from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.placement.eligible import UNHEARD, absent, worker_of
 from fog_coordinator.serving.candidate import checked_candidate
+from fog_coordinator.serving.memory import corrected
 from fog_coordinator.serving.reports import failed_behind, failed_versions, serving_state
 from fog_coordinator.serving.rollout import CRASHES, NodeReport, Rollout
 from fog_coordinator.serving.state import Serving
@@ -29,6 +30,8 @@ from fog_coordinator.state.troubles import cut, merged
 
 NODES_PER_S: Final = 1000
 """Nodes of a job whose reports are read in a second."""
+MEASURE_S: Final = 10.0
+"""Time between two looks at the memory that the workers have measured."""
 SILENT_S: Final = 30.0
 """Age from which a worker's last report says nothing of the present."""
 
@@ -38,10 +41,15 @@ class Director:
         self._fleet_state = fleet_state
         self._last: dict[str, tuple[float, dict[str, float]]] = {}
         """Job -> (time of its last step, node -> its requests then)."""
+        self._measure_at = 0.0
 
     def sweep(self, now: float) -> None:
         """Call at every sweep while the bus is connected."""
         last, self._last, fleet_state = self._last, {}, self._fleet_state
+        if now >= self._measure_at:
+            self._measure_at = now + max(MEASURE_S, len(fleet_state.registry) / NODES_PER_S)
+            for job in fleet_state.book.jobs:
+                self._correct_memory(now, job)
         for job in fleet_state.book.jobs:
             rollout = job.serving.rollout if job.serving is not None and job.state == RUNNING else None
             if rollout is None or (rollout.settled and not rollout.behind) or fleet_state.desk.is_behind(job):
@@ -50,6 +58,17 @@ class Director:
             pause_s = len(job.roster) / NODES_PER_S
             if job.id not in last or now - at >= pause_s:  # the time for which the coordinator stood still does not count
                 self._step(now, job, min(now - at, pause_s + 2 * fleet_state.rules.sweep_s), requests)
+
+    def _correct_memory(self, now: float, job: Job) -> None:
+        fleet_state, changed = self._fleet_state, []
+        if job.serving is None or job.state != RUNNING or fleet_state.desk.is_behind(job):
+            return
+        for node in filter(None, map(fleet_state.registry.get, job.roster)):
+            if (state := serving_state(job, node)) and state.memory and (memory := corrected(job, node, state.memory)):
+                job.serving.memory[node.node] = memory
+                changed.append(f"{job.serving_bytes(node.node) / 1e6:.0f} MB on {node.node}")
+        if changed:
+            fleet_state.raise_view(now, job, f"by the memory that its workers have measured, the job keeps {listed(changed)}")
 
     def start(self, now: float, job: Job, rollout: Rollout, user: str) -> None:
         """Begin a rollout in a job whose last one has ended."""

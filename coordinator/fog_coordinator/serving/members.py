@@ -13,6 +13,8 @@ from fog_common.wire.text import listed
 from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.placement import simple
 from fog_coordinator.placement.eligible import Refusal, TaskNeeds, note_refusal, refusals, refused
+from fog_coordinator.serving.memory import fitted_batch
+from fog_coordinator.serving.state import NodeMemory
 from fog_coordinator.state.job_table import Entry
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
@@ -25,11 +27,10 @@ from fog_learning.job.sections import JobFile
 
 def applicants(job: Job, file: JobFile, method: Method, nodes: Iterable[Node], jobs: Sequence[Job]) -> list[tuple[Node, tuple[Refusal, ...]]]:
     """Those of the nodes that the job selects and that have no seat, each with the reasons against it. jobs: all that are placed."""
-    training, need = [other for other in jobs if not other.serves], job.serving_bytes()
 
     def against(node: Node) -> tuple[Refusal, ...]:
-        promised = sum(node.unused(other.id, other.memory_on(node.node)) for other in training)
-        return refusals(node, TaskNeeds(method.root, "slot", need, promised=promised), job, {})
+        need = job.serving_bytes(memory=_memory_for(job, node, jobs))
+        return refusals(node, TaskNeeds(method.root, "slot", need, promised=_promised(node, jobs)), job, {})
 
     return [(node, against(node)) for node in simple.matching(file.nodes, nodes) if not job.seating.on(node.node)]
 
@@ -39,7 +40,7 @@ def first_seats(job: Job, file: JobFile, method: Method, registry: Registry, job
     drop_seats(job, [seat.node for seat in job.seats])
     nodes = applicants(job, file, method, registry, jobs)
     for node in [node for node, reasons in nodes if not reasons][: file.nodes.count]:
-        add_seat(job, _new_seat(node, method))
+        _seat(job, node, method, jobs)
     reasons = merged((node.node, reason.text) for node, reasons in nodes for reason in reasons)
     return "" if job.seats else "; ".join(reasons) or f"no node is known that is {simple.described(file.nodes)}"
 
@@ -64,7 +65,7 @@ def review(now: float, entry: Entry, nodes: Iterable[Node], fleet_state: FleetSt
     if gone:
         drop_seats(job, gone)
     for node in coming:
-        add_seat(job, _new_seat(node, entry.method))
+        _seat(job, node, entry.method, jobs)
     changes = (("joined", [node.node for node in coming]), ("left", sorted(gone)))
     fleet_state.raise_view(now, job, "; ".join(f"{listed(names)} {verb} the job" for verb, names in changes if names))
     fleet_state.touch(now, job)
@@ -78,13 +79,25 @@ def add_seat(job: Job, seat: Seat) -> None:
     job.seating.append(seat)
 
 
-def _new_seat(node: Node, method: Method) -> Seat:
-    return Seat(f"{method.root}-{node.node}", method.root, 0, node.node, node.profile.site, node.profile.tier)
+def _promised(node: Node, jobs: Sequence[Job]) -> int:
+    return sum(node.unused(other.id, other.memory_on(node.node)) for other in jobs if not other.serves)
+
+
+def _memory_for(job: Job, node: Node, jobs: Sequence[Job]) -> NodeMemory:
+    return fitted_batch(job, None if node.free_bytes is None else node.free_bytes - _promised(node, jobs))
+
+
+def _seat(job: Job, node: Node, method: Method, jobs: Sequence[Job]) -> None:
+    if job.serving is not None and (memory := _memory_for(job, node, jobs)).max_batch:
+        job.serving.memory[node.node] = memory
+    add_seat(job, Seat(f"{method.root}-{node.node}", method.root, 0, node.node, node.profile.site, node.profile.tier))
 
 
 def drop_seats(job: Job, nodes: Collection[str]) -> None:
     """The last seats fill the gaps, so that few rows change."""
     nodes = set(nodes)
+    if job.serving is not None:
+        job.serving.memory = {node: memory for node, memory in job.serving.memory.items() if node not in nodes}
     if job.serving is not None and job.serving.cutting is not None:
         job.serving.cutting.forget({seat.task for seat in job.seats if seat.node in nodes})
     seats = sorted((seat for seat in job.seats if seat.slot >= 0), key=lambda seat: seat.slot)

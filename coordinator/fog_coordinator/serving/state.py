@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 from fog_common.ids import Id
 from fog_common.wire.inputs import Scale
 from fog_common.wire.serving import EarlyExit, Export, Release
-from fog_common.wire.types import FEW, MANY, Whole
+from fog_common.wire.types import FEW, MANY, Finite, Whole
 from fog_coordinator.serving.cuts import Cutting
 from fog_coordinator.serving.rollout import Rollout
 from fog_coordinator.state.seats import Seat
@@ -36,6 +36,16 @@ class ServedVersion(Struct, frozen=True):
         return Release(self.version, self.export, self.scales.get(node), exits=self.exits)
 
 
+class NodeMemory(Struct, frozen=True):
+    """How a node that runs the whole model differs from the job and from the estimate."""
+
+    max_batch: Whole = 0
+    """0: the job's."""
+    version: Whole = 0
+    extra_bytes: Finite = 0.0
+    """By so much the worker's peak with `version` was above the estimate; negative if it was below."""
+
+
 class Serving(Struct):
     model: Id
     active: ServedVersion
@@ -45,6 +55,7 @@ class Serving(Struct):
     """Its further versions, by number."""
     cutting: Cutting | None = None
     """None: each node runs the model's whole file."""
+    memory: Annotated[dict[Id, NodeMemory], Meta(max_length=MANY)] = {}
 
     @property
     def held(self) -> tuple[ServedVersion, ...]:
@@ -64,6 +75,22 @@ class Serving(Struct):
             return 0
         split = cutting.of_entry if seat.slot >= 0 else cutting.of_segment
         return max(blocks_bytes(served.export, split(seat.task, served.version, served.export).blocks) for served in self.held)
+
+    @property
+    def is_cut(self) -> bool:
+        return self.cutting is not None and self.cutting.plan.is_cut
+
+    def whole_bytes(self, memory: NodeMemory, max_batch: int) -> int:
+        """Memory for the largest whole version while it answers, and for one more that is loaded beside it."""
+        rows = memory.max_batch or max_batch
+
+        def both(served: ServedVersion) -> int:
+            peak, parts = served.export.session_bytes(rows), served.export.memory
+            extra = int(memory.extra_bytes) if served.version == memory.version else 0
+            answering = min(peak, parts.held_bytes + rows * parts.row_bytes) if parts else peak
+            return max(0, peak + extra + min(answering, peak + extra))
+
+        return max(map(both, self.held))
 
     def versions_of(self, node: str) -> tuple[int, ...]:
         """Those that the entry on a node is told to load."""

@@ -49,5 +49,7 @@ def served_version(
 
 
 def _exits(export: Export, plan: CutKeys) -> tuple[EarlyExit, ...]:
+    if export.signature.text:
+        raise ConfigError("a model that takes text runs whole on each node; leave out the cut and the exits")
     plan.firsts(export)
     return () if plan.exit_blocks == () else chosen_exits(export, plan.exit_blocks, plan.exit_loss / 100)

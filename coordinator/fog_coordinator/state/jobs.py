@@ -20,7 +20,7 @@ from fog_common.wire.messages import Placement
 from fog_common.wire.modules import ShippedModule, pinned_module
 from fog_common.wire.own_models import OwnLack
 from fog_common.wire.planes import Planes
-from fog_common.wire.serving import StoredFile
+from fog_common.wire.serving import MAX_BATCH, StoredFile
 from fog_common.wire.types import (
     FEW,
     LARGEST,
@@ -44,7 +44,7 @@ from fog_common.wire.types import (
 from fog_coordinator.placement.free import worker_bytes
 from fog_coordinator.placement.hysteresis import Hysteresis
 from fog_coordinator.placement.planner import Plan
-from fog_coordinator.serving.state import Serving
+from fog_coordinator.serving.state import NodeMemory, Serving
 from fog_coordinator.state.effects import Row
 from fog_coordinator.state.seats import Seat, Seating
 from fog_coordinator.state.usage import MOST_METERS, Metering, SentMeter
@@ -246,11 +246,21 @@ class Job(Struct, dict=True):
         self.serves, self.root_role = method.serves, "" if method.serves else method.root
         self.pinned = (model.name, model.version) if (model := registered_model(file)) is not None else None
 
-    def serving_bytes(self, node: str = "") -> int:
-        """Memory of a worker that serves, with room for the second version of a rollout. node: of a model that is cut, the blocks there count."""
+    def serving_bytes(self, node: str = "", memory: NodeMemory | None = None) -> int:
+        """Memory of a worker that serves, with room for the second version of a rollout. node: of a model that is cut, the blocks there count.
+
+        memory: in place of what is noted for the node.
+        """
         if (told := self.spec["resources"]["memory_mb"]) is not None:
             return int(told) * 1_000_000
+        if self.serving is not None and not self.serving.is_cut:
+            return SERVING_BYTES + self.serving.whole_bytes(memory or self.serving.memory.get(node, NodeMemory()), self.max_batch)
         return SERVING_BYTES + (0 if self.serving is None else 2 * self.serving.session_bytes(next(iter(self.seating.on(node)), None)))
+
+    @property
+    def max_batch(self) -> int:
+        """Of a job that serves."""
+        return int(self.spec["method"].get("max_batch", MAX_BATCH))
 
     def memory_on(self, node: str) -> int:
         """Bytes that the job's worker on a node is expected to need; 0: unknown, or the node has no task."""

@@ -73,6 +73,9 @@ def asking_lines(serving: ServingShown) -> list[str]:
         return lines
     token = "" if urlsplit(server.url).hostname in LOOPBACK else ' -H "Authorization: Bearer $TOKEN"'
     model, body = f"{server.url}/v2/models/{serving.model}", _zeros(serving.signature)
+    if serving.signature.takes_media:
+        what, sent = ("a JPEG or PNG file", "@photo.jpg") if serving.signature.image else ("a text", "'your text'")
+        return [*lines, f"on {server.node}, with {what}:", f"  curl {shlex.quote(f'{model}/infer')}{token} --data-binary {sent}"]
     if not body:
         return [*lines, f"on {server.node}, the model's inputs and outputs:", f"  curl {shlex.quote(model)}{token}"]
     return [*lines, f"on {server.node}, with a sample of zeros:", f"  curl {shlex.quote(f'{model}/infer')}{token} -d {body}"]

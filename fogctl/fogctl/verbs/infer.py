@@ -28,6 +28,7 @@ def infer(
         typer.Argument(
             metavar="FILE",
             help="Raw samples: an image, a folder of images, npy, npz, JSON, or a table (CSV, Parquet, JSON Lines, xlsx). "
+            "A text model also takes a .txt file with a text on each line. "
             "Use - for standard input. "
             "For a model with several inputs, give NAME=FILE for each.",
         ),
@@ -58,7 +59,11 @@ def infer(
                 f"{model} scales its inputs differently on each node (data.scale: per_node); pass --node to name the node that these samples come "
                 "from"
             )
-        found = with_input(files, lambda words: served_answers(served, words, id, deadline or session.timeout, table_format(format or ())))
+        found = with_input(
+            files,
+            lambda words: served_answers(served, words, id, deadline or session.timeout, table_format(format or ())),
+            served.signature.text or None,
+        )
     for note in found["notes"]:
         session.out.note(note)
     session.out.result(found, [*answer_lines(found), f"answered by {found['model']}:{found['version']} on {', '.join(found['nodes'])}"])

@@ -66,6 +66,8 @@ def rollout(
 ) -> None:
     """Replace a served version, first on canary nodes and then on all, or roll back."""
     from fog_common import config
+    from foglearn.exporting import ensure_export
+    from foglearn.following import brief
 
     options = {
         "canary": _ratio("--canary", "0" if breaking and canary is None else canary),
@@ -86,6 +88,8 @@ def rollout(
     with session.client(watching=True) as client:
         status = client.ask(ReadRollout(job, name))
         if starts:
+            if (serving := brief(client, status.job).serving) is not None:
+                ensure_export(client, model, serving.precision, session.out.note, at_most)
             status = client.ask(StartRollout(status.job, model, policy))
         elif changes:
             status = client.ask(SteerRollout(status.job, "promote" if promote else "abort" if abort else "rollback"))

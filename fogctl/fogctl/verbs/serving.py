@@ -36,7 +36,7 @@ def serve(
             help="Nodes that serve: tier=edge, site=hall-2 or node=pi-1,pi-2. If repeated, all conditions must hold (default: tier=thing,edge).",
         ),
     ] = None,
-    precision: Annotated[str, typer.Option(help="Precision of the weights: float32, or float16 or int8 after `fogctl model export`.")] = "float32",
+    precision: Annotated[str, typer.Option(help="Precision of the weights: float32, float16 or int8.")] = "float32",
     cut: Annotated[
         str | None,
         typer.Option(
@@ -67,14 +67,14 @@ def serve(
 ) -> None:
     """Serve a model on nodes until `fogctl job stop` ends the job.
 
-    The command waits until the nodes are ready, and then prints how to send requests.
+    The command exports the model if it has to, waits until the nodes are ready, and then prints how to send requests.
     """
-    from foglearn.submission import submit_now
+    from foglearn.submission import start_serving
 
     keys: dict[str, Any] = {"cut": cut, "activations": activations, "exits": exits, "exit_loss": exit_loss}
     spec = serving_spec(model, on or (), precision, name, sets or (), via=via or (), objective=objective, **keys)
     with session.client() as client:
-        show_answering(session, client, submit_now(client, spec).job, at_most)
+        show_answering(session, client, start_serving(client, spec, session.out.note, at_most).job, at_most)
 
 
 def serving_spec(

@@ -20,11 +20,13 @@ from fog_common.errors import ConfigError
 from fog_learning.core.features import FEATURES
 from fog_learning.core.job_checks.learner import check_learner, check_strategy, with_projects
 from fog_learning.core.job_checks.metrics import check_metrics
+from fog_learning.core.job_checks.pretrained import check_pretrained, with_source_folder
 from fog_learning.core.job_checks.startable import check_startable
 from fog_learning.core.method import Method
 from fog_learning.core.registry import METHODS, method_of, resolve_method
 from fog_learning.data.known import known_shape
-from fog_learning.job.checks import check, refuse_idle, with_windows
+from fog_learning.job.checks import check, refuse_idle, with_images, with_windows
+from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import GivenScale, JobFile, Nodes, Partition, Select
 from fog_learning.job.views import unequal
@@ -41,7 +43,8 @@ def job_in(document: config.Document, fit: bool = False) -> JobFile:
     """As load_job, of a file that is read already."""
     job = _checked(document)
     try:
-        job = with_projects(job, Path(document.source).parent if Path(document.source).is_file() else Path())
+        folder = Path(document.source).parent if Path(document.source).is_file() else Path()
+        job = with_source_folder(with_projects(job, folder), folder)
         if job.learner is UNSET and (lack := shape_unsaid(job)):
             raise ConfigError(f"model: {lack}")
         if fit:
@@ -55,6 +58,7 @@ def shape_unsaid(job: JobFile) -> str:
     """Lack of a model shape, for a person; '' unless each node has files of its own and neither their name nor the job gives the shape."""
     if job.data.local and known_shape(job.data.name) is None and not job.shape_said and "registry" not in job.model:
         keys = "model.input_shape" if job.regression or job.finds_anomalies else "model.input_shape and model.classes"
+        keys = "model.classes" if is_pretrained(job.model) or (job.data.image and job.data.image.size) else keys
         return f"each node has its own {job.data.name}, so the model's shape cannot be read from the data; set {keys}"
     return ""
 
@@ -66,7 +70,7 @@ def job_from(spec: Mapping[str, Any], source: str = "") -> JobFile:
 
 def _checked(document: config.Document) -> JobFile:
     try:
-        job = with_windows(_with_slots(document.to(JobFile)))
+        job = with_images(with_windows(_with_slots(document.to(JobFile))))
         _check_features(job)
         if job.learner is not UNSET:
             check_learner(job)
@@ -75,6 +79,8 @@ def _checked(document: config.Document) -> JobFile:
         check(job)
         if job.learner is UNSET and registered_model(job) is None:
             check_model(job.model)
+        if job.method["name"] in list(METHODS):
+            check_pretrained(job, method_of(job))
         method, plan = resolve_method(job)
         check_metrics(job, method)
         job = _with_count(_with_shape(job, method, plan), method, plan)

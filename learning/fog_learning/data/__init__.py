@@ -20,6 +20,7 @@ from fog_learning.data.idx import load_idx
 from fog_learning.data.images import IMAGE_SUFFIXES, images_in, load_folders
 from fog_learning.data.known import DATASETS, DatasetEntry, known, known_shape, known_test_examples, known_value_bytes
 from fog_learning.data.label_warnings import likely_mistakes
+from fog_learning.data.lazy import LazyRows
 from fog_learning.data.npz import load_npz
 from fog_learning.data.partition import check_partition, partition
 from fog_learning.data.parts import no_labels, visible
@@ -76,6 +77,7 @@ def load_dataset(name: str, paths: Mapping[str, str], env: Mapping[str, str], co
     if name in _BUILT_IN and name not in paths:
         if columns.windows is not None:
             raise DataError(f"data set {name} is no time series; name your table in data.name, or remove data.windows")
+        _refuse_image(name, columns)
         return _as_wanted(_BUILT_IN[name](columns), columns)
     where = (
         f"not found in {', '.join(map(str, searched))}"
@@ -88,13 +90,21 @@ def load_dataset(name: str, paths: Mapping[str, str], env: Mapping[str, str], co
 def _read(name: str, place: Path, columns: Columns) -> Dataset:
     folder = unpacked(place)
     if columns.windows is not None:
+        _refuse_image(name, columns)
         return load_windows(name, folder, columns)
     for reader in _READERS:
         if (dataset := reader(name, folder, columns)) is not None:
+            if reader is not load_folders:
+                _refuse_image(name, columns)
             return replace(dataset, scale=_constants(dataset))
     found = "it is another kind of file" if place.is_file() else f"found: {', '.join(map(_with_first, visible(folder)[:8])) or 'nothing'}"
     images = ", ".join(suffix[1:] for suffix in IMAGE_SUFFIXES)
     raise DataError(f"data set {name}: {folder} holds no idx or npz file, no table and no folder of images per class, {images} ({found})")
+
+
+def _refuse_image(name: str, columns: Columns) -> None:
+    if columns.image != Columns().image:
+        raise DataError(f"data set {name} is no folder of image files; remove data.image from the job file")
 
 
 def _as_wanted(dataset: Dataset, columns: Columns) -> Dataset:
@@ -121,7 +131,7 @@ def _noted(dataset: Dataset) -> Dataset:
     """With sentences about doubtful labels, which come first since a job reports only a few, and about columns from which nothing can be learned."""
     dataset = replace(dataset, notes=(*found, *dataset.notes)) if (found := likely_mistakes(dataset)) else dataset
     x = dataset.train_x
-    if x.ndim != 2 or len(x) < 2 or not (constant := (x.min(0) == x.max(0)).nonzero()[0].tolist()):
+    if isinstance(x, LazyRows) or x.ndim != 2 or len(x) < 2 or not (constant := (x.min(0) == x.max(0)).nonzero()[0].tolist()):
         return dataset
     names = ", ".join(dataset.features[at] if dataset.features else str(at) for at in constant[:5])
     more = f" and {len(constant) - 5} more" if len(constant) > 5 else ""

@@ -7,6 +7,7 @@ from math import isfinite, prod
 from typing import TYPE_CHECKING, Any, Final
 
 from fog_learning.data.base import DataError
+from fog_learning.data.lazy import LazyRows
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -77,8 +78,8 @@ def unusable(value: str | float) -> str:
     return "" if abs(number) <= MOST else f"beyond {MOST:.1e}, the largest number that a model can hold"
 
 
-def check_values(where: object, x: Array) -> None:
-    """DataError with value and place of the first one that float32 does not hold. x: (rows, …)"""
+def check_values(where: object, x: Array, offset: int = 0) -> None:
+    """DataError with value and place of the first one that float32 does not hold. x: (rows, …), from row `offset` on."""
     import numpy as np
 
     if holds(x):
@@ -88,7 +89,7 @@ def check_values(where: object, x: Array) -> None:
         if len(wrong):
             row, *place = wrong[0].tolist()
             value = float(x[first + row][tuple(place)])
-            raise DataError(f"{where}{[first + row, *place]} is {value}, {unusable(value)}; correct or remove the row")
+            raise DataError(f"{where}{[offset + first + row, *place]} is {value}, {unusable(value)}; correct or remove the row")
 
 
 def exact_dtype(x: Array) -> str:
@@ -112,6 +113,8 @@ def turned(x: Array, axes: Sequence[int]) -> Array:
 def divided(x: Array, rows: Array, held: Array) -> tuple[Array, Array]:
     """(x[rows], x[held]), the former in the memory of x. rows: in rising order, so that no row is overwritten before it has moved."""
     test = x[held]
+    if isinstance(x, LazyRows):
+        return x[rows], test
     for first in range(0, len(rows), BLOCK):
         x[first : first + BLOCK][: len(rows) - first] = x[rows[first : first + BLOCK]]
     return x[: len(rows)], test

@@ -1,4 +1,4 @@
-"""A data set in memory."""
+"""A data set, and what a job says about reading it."""
 
 from __future__ import annotations
 
@@ -55,6 +55,10 @@ class Columns:
     """The job's `data.image`."""
     image_input: ImageInput | None = field(default=None, kw_only=True)
     """What the model demands of images. It overrides the size and the fit of `image`."""
+    input_shape: tuple[int, ...] = field(default=(), kw_only=True)
+    """The job's `model.input_shape`, to which images are resized."""
+    reading: Literal["whole", "lazy", "headers"] = field(default="whole", kw_only=True)
+    """With `lazy`, the x of images and large arrays may be LazyRows. With `headers` it is not even checked, and only tells its shape."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +121,7 @@ class Dataset:
                 raise DataError(f"data set {self.name}: test examples have shape {tuple(x.shape[1:])}, training {self.input_shape} ({self.origin})")
             if len(y) and y.dtype.kind != "f" and (y.min() < 0 or y.max() >= self.classes):
                 raise DataError(f"data set {self.name}: {part} labels run from {y.min()} to {y.max()}, it has {self.classes} classes ({self.origin})")
-            if x.dtype.kind == "f" and (np.isinf(x).any() if self.columns else not np.isfinite(x).all()):
+            if x.dtype.kind == "f" and isinstance(x, np.ndarray) and (np.isinf(x).any() if self.columns else not np.isfinite(x).all()):
                 raise DataError(f"data set {self.name}: {part} examples hold NaN or infinity ({self.origin})")
         if not len(self.train_y):
             raise DataError(f"data set {self.name} has no training examples ({self.origin})")

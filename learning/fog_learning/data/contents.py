@@ -1,18 +1,21 @@
-"""`python -m fog_learning.data.contents NAME PATH`: what a data set holds, as JSON on standard output."""
+"""`python -m fog_learning.data.contents NAME PATH [headers]`: what a data set holds, as JSON on standard output."""
 
 from __future__ import annotations
 
 import os
 import sys
+from dataclasses import replace
+from math import prod
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from fog_common.wire.contents import Contents
-from fog_learning.data import load_dataset
+from fog_learning.data import Columns, load_dataset, unpacked
 from fog_learning.data.base import DataError, Unclear
 from fog_learning.data.choice import listed
+from fog_learning.data.images import load_folders
 from fog_learning.data.table_files import table_files
 from fog_learning.data.table_reader import open_table
 
@@ -20,12 +23,12 @@ SHOWN: Final = 10
 """Classes and columns that are named."""
 
 
-def contents(name: str, path: str) -> Contents:
-    """Of the files at `path`, read as a job reads them that says nothing of columns."""
+def contents(name: str, path: str, headers: bool = False) -> Contents:
+    """Of the files at `path`, read as a job reads them that says nothing of columns. headers: leave images and large arrays unread."""
     import numpy as np
 
     try:
-        dataset = load_dataset(name, {name: path}, {})
+        dataset = load_dataset(name, {name: path}, {}, Columns(reading="headers") if headers else surveyed(name, path, Columns(reading="lazy")))
     except DataError as error:
         unclear = isinstance(error, Unclear)
         return Contents(name, notes=_of_table(Path(path).expanduser()) if unclear else (), problem=str(error), open=unclear)
@@ -43,6 +46,18 @@ def contents(name: str, path: str) -> Contents:
     )
 
 
+def surveyed(name: str, path: str, columns: Columns) -> Columns:
+    """The columns with a size for large photos, where no job gives one."""
+    from fog_learning.data.image_rows import DEFAULT_SIZE, PHOTO_PIXELS
+
+    try:
+        found = load_folders(name, unpacked(Path(path).expanduser()), Columns(reading="headers"))
+    except (DataError, OSError):  # the data set may be of another kind
+        return columns
+    large = found is not None and prod(found.input_shape[1:]) > PHOTO_PIXELS
+    return replace(columns, input_shape=(found.input_shape[0], *DEFAULT_SIZE)) if found and large else columns
+
+
 def _of_table(place: Path) -> tuple[str, ...]:
     """What a person needs to know of a table to say in a job how it is read; () for other files, and for a table that cannot be read."""
     try:
@@ -58,4 +73,4 @@ def _of_table(place: Path) -> tuple[str, ...]:
 
 if __name__ == "__main__":
     os.nice(10)  # the node may be at work
-    sys.stdout.buffer.write(msgspec.json.encode(contents(*sys.argv[1:])))
+    sys.stdout.buffer.write(msgspec.json.encode(contents(sys.argv[1], sys.argv[2], "headers" in sys.argv[3:])))

@@ -13,6 +13,7 @@ import numpy as np
 
 from fog_learning.data import Dataset
 from fog_learning.data.by_time import split_by_time
+from fog_learning.data.lazy import blocks
 
 _MIXER: Final = 0x9E3779B1
 """2^32 over the golden ratio; the product spreads checksums, which are linear in their input."""
@@ -20,7 +21,7 @@ _MIXER: Final = 0x9E3779B1
 
 def is_held(rows: np.ndarray[Any, Any], fraction: float) -> np.ndarray[Any, Any]:
     """bool (rows,): true for about this fraction of different rows."""
-    sums = np.fromiter((zlib.crc32(np.ascontiguousarray(row, "<f8").data) for row in rows), np.uint64, len(rows))
+    sums = np.fromiter((zlib.crc32(np.ascontiguousarray(row, "<f8").data) for block in blocks(rows) for row in block), np.uint64, len(rows))
     return np.asarray(sums * _MIXER % 2**32 < fraction * 2**32)
 
 

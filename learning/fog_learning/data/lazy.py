@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from math import prod
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 if TYPE_CHECKING:
     import numpy as np
 
     Array = np.ndarray[Any, Any]
+
+LARGE_BYTES: Final = 64 << 20
+"""A job holds smaller data sets as plain arrays, from which batches are taken faster."""
+BLOCK_VALUES: Final = 1 << 20
 
 
 class RowReader(Protocol):
@@ -55,3 +61,33 @@ class LazyRows:
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> Array:
         return self.read().astype(dtype or self.dtype, copy=False)
+
+
+def lazy_rows(reader: RowReader, count: int) -> Any:
+    """All rows of a reader, for a field that is typed as an array."""
+    import numpy as np
+
+    return LazyRows(reader, np.arange(count))
+
+
+class _InMemory:
+    augments = False
+
+    def __init__(self, x: Array) -> None:
+        self._x, self.row_shape, self.dtype = x, tuple[int, ...](x.shape[1:]), x.dtype
+
+    def read(self, rows: Array, seeds: Array | None = None) -> Array:
+        return self._x[rows]
+
+
+def by_index(x: Array) -> Any:
+    """A large array as LazyRows, so that choosing most of its rows does not double its memory."""
+    return x if isinstance(x, LazyRows) or x.nbytes <= LARGE_BYTES else lazy_rows(_InMemory(x), len(x))
+
+
+def blocks(x: Array | LazyRows) -> Iterator[Array]:
+    """All rows, a few megabytes at a time."""
+    import numpy as np
+
+    step = max(1, BLOCK_VALUES // max(1, prod(x.shape[1:])))
+    return (np.asarray(x[first : first + step]) for first in range(0, len(x), step))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -10,15 +10,13 @@ from msgspec.structs import replace
 from fog_common.wire.inputs import ExampleSet, Moments, NodeColumn
 from fog_learning.data.base import Dataset
 from fog_learning.data.columns import LEAST_ROWS, UNSCALED
+from fog_learning.data.lazy import blocks
 from fog_learning.job.sections import Data
 
 if TYPE_CHECKING:
     import numpy as np
 
     Array = np.ndarray[Any, Any]
-
-CHUNK_VALUES: Final = 1 << 20
-"""Values that are converted to float64 at a time; a copy of all rows would be large."""
 
 
 def examples_of(dataset: Dataset, data: Data) -> ExampleSet:
@@ -82,11 +80,10 @@ def _moments(x: Array) -> tuple[tuple[float, ...], tuple[float, ...]]:
     import numpy as np
 
     channels = x.shape[1]
-    origin = x[0].reshape(channels, -1)[:, :1].astype(np.float64)
+    origin = np.asarray(x[:1]).reshape(channels, -1)[:, :1].astype(np.float64)
     mean, m2, count = np.zeros(channels), np.zeros(channels), 0
-    step = max(1, CHUNK_VALUES // max(1, x[0].size))
-    for first in range(0, len(x), step):
-        chunk = x[first : first + step].reshape(-1, channels, x[0].size // channels).astype(np.float64)
+    for block in blocks(x):
+        chunk = block.reshape(len(block), channels, -1).astype(np.float64)
         chunk -= origin
         own, values = chunk.mean(axis=(0, 2)), chunk.shape[0] * chunk.shape[2]
         chunk -= own[:, None]

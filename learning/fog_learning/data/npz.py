@@ -12,6 +12,7 @@ from fog_learning.data.arrays import check_numbers, check_room, for_torch, size_
 from fog_learning.data.base import Columns, DataError, Dataset
 from fog_learning.data.ids import ID, id_texts, ids_of
 from fog_learning.data.labels import of_array
+from fog_learning.data.lazy import LARGE_BYTES, LazyRows, lazy_rows
 from fog_learning.data.parts import LabelledRows, assembled, chosen, refuse_columns
 
 if TYPE_CHECKING:
@@ -72,7 +73,7 @@ def _part(file: Path, kind: str, columns: Columns) -> LabelledRows | None:
     for suffix in (f"_{kind}", "") if kind == "train" else (f"_{kind}" if kind else "",):
         x, y = exact.get(f"x{suffix}"), exact.get(f"{label}{suffix}") if columns.labelled else None
         if x is not None and (y is not None or not columns.labelled):
-            inputs, labels = _array(file, x, number=True), None if y is None else _array(file, y)
+            inputs, labels = _array(file, x, number=True, reading=columns.reading), None if y is None else _array(file, y)
             if labels is None and not inputs.shape:
                 raise DataError(f"{file}: {x} is a single number; it needs a row for each example")
             if labels is not None and (not inputs.shape or labels.shape[:1] != inputs.shape[:1]):
@@ -80,7 +81,7 @@ def _part(file: Path, kind: str, columns: Columns) -> LabelledRows | None:
             groups = next((_array(file, key) for key in GROUP_KEYS if key in names), None) if kind == "train" else None
             if groups is not None and groups.shape != inputs.shape[:1]:
                 groups = None
-            inputs = channels_first(for_torch(f"{file}, array {x}", inputs))
+            inputs = inputs if isinstance(inputs, LazyRows) else channels_first(for_torch(f"{file}, array {x}", inputs))
             ids, no_ids = _ids(file, exact.get(f"{columns.id or ID}{suffix}"), len(inputs), columns) if columns.with_ids else (None, "")
             targets = None if labels is None else of_array(f"{file}, array {y}", labels, columns.numbers)
             return LabelledRows(file, inputs, targets, groups, ids, no_ids)
@@ -117,8 +118,8 @@ def _opened(file: Path, read: Callable[[zipfile.ZipFile], Any]) -> Any:
         raise DataError(f"{file} cannot be read as npz: {error or type(error).__name__}") from None
 
 
-def _array(file: Path, name: str, number: bool = False) -> Array:
-    """An array, whose header is judged before anything is unpacked. number: it must hold numbers."""
+def _array(file: Path, name: str, number: bool = False, reading: str = "whole") -> Array:
+    """An array, whose header is judged before anything is unpacked. number: it must hold numbers. reading: as in Columns."""
     import numpy as np
 
     where = f"{file}, array {name}"
@@ -128,13 +129,22 @@ def _array(file: Path, name: str, number: bool = False) -> Array:
         with archive.open(member) as content:
             version = np.lib.format.read_magic(content)
             header = np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
-            shape, _, dtype = header(content)
+            (shape, by_column, dtype), start = header(content), content.tell()
         if number or dtype.hasobject:
             check_numbers(where, dtype)
         size = size_bytes(shape, dtype)
-        check_room(where, size)
+        lazy = reading != "whole" and size > LARGE_BYTES and (not by_column or reading == "headers")
+        check_room(where, size // shape[0] if lazy else size)
         if not 0 <= size <= member.file_size or min(shape, default=0) < 0:
             raise DataError(f"{where} declares shape {shape} = {size} B but holds {member.file_size} B; write it again")
+        if lazy:
+            from fog_learning.data.disk_rows import DiskRows
+
+            reader = DiskRows(where, shape, dtype, lambda rows: channels_first(for_torch(where, rows)))
+            check_room(where, 8 * shape[0])
+            if reading == "lazy":
+                reader.open(archive, member, start)
+            return lazy_rows(reader, shape[0])
         with archive.open(member) as content:
             return np.lib.format.read_array(content, allow_pickle=False)
 

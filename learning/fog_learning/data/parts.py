@@ -16,6 +16,7 @@ from fog_learning.data.arrays import check_values, divided
 from fog_learning.data.base import Columns, DataError, Dataset, stratified_split
 from fog_learning.data.ids import mixed
 from fog_learning.data.labels import Labels, numbered
+from fog_learning.data.lazy import LazyRows
 from fog_learning.data.streams import stream
 
 if TYPE_CHECKING:
@@ -98,7 +99,7 @@ class LabelledRows:
         labels = len(self.x) if self.y is None else len(self.y.index if isinstance(self.y, Labels) else self.y)
         if len(self.x) != labels:
             raise DataError(f"{self.where} has {len(self.x)} rows, but {labels} labels")
-        if not self.columns:
+        if not self.columns and not isinstance(self.x, LazyRows):
             check_values(f"{self.where}: x", self.x)
 
 

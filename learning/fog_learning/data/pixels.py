@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 
 MOST_PIXELS: Final = 64_000_000
 """Of an image as it is decoded, which for a large JPEG is a fraction of its size."""
+LONGEST_SIDE: Final = 65_535
+MOST_SCANS: Final = 500
+"""Of a JPEG in a request. Each costs a pass over the image, and usual files have ten."""
 OVERSAMPLING: Final = 2
 """A JPEG is decoded at no less than so many times the wanted size, which keeps the result close to that of a full decoding."""
 GREY: Final = ("1", "L", "I", "F", "I;16", "I;16B", "I;16L", "I;16N")
@@ -35,12 +38,20 @@ class BadImage(DataError):
 def decoded(source: Path | bytes, wanted: ImageInput, formats: Sequence[str] | None = None, most_pixels: int = MOST_PIXELS) -> Array:
     """Return an image as uint8 of `wanted.shape`. formats: Pillow's names of those that are accepted. Raises BadImage."""
     with opened(source, formats) as image:
-        width, height = image.size
-        side = OVERSAMPLING * max(wanted.resize or wanted.size)
-        image.draft(None, (side, side))
-        if image.width * image.height > most_pixels:
-            raise BadImage(f"has {width} x {height} pixels, and the limit is {most_pixels // 10**6} million; scale it down")
-        return fitted(upright(image)[0], wanted)
+        if isinstance(source, bytes) and image.info.get("progressive") and source.count(b"\xff\xda") > MOST_SCANS:
+            raise BadImage(f"has more than {MOST_SCANS} progressive scans; save it again")
+        return fitted(upright(reduced(image, wanted, most_pixels))[0], wanted)
+
+
+def reduced(image: Image, wanted: ImageInput, most_pixels: int = MOST_PIXELS) -> Image:
+    """Let a large JPEG that is not decoded yet be decoded at a half, a quarter or an eighth. BadImage if the image is still too large."""
+    width, height = image.size
+    side = OVERSAMPLING * max(wanted.resize or wanted.size)
+    image.draft(None, (side, side))
+    held = width * height if image.info.get("progressive") else image.width * image.height  # such a JPEG keeps all its coefficients
+    if held > most_pixels or max(width, height) > LONGEST_SIDE:
+        raise BadImage(f"has {width} x {height} pixels, and the limit is {most_pixels // 10**6} million, and {LONGEST_SIDE} a side; scale it down")
+    return image
 
 
 @contextmanager
@@ -104,14 +115,18 @@ def upright(image: Image) -> tuple[Image, bool]:
     return Image.alpha_composite(Image.new("RGBA", image.size, "black"), image) if vanished else on_white, True
 
 
-def fitted(image: Image, wanted: ImageInput) -> Array:
-    """Resize an upright image, and return it as uint8 of `wanted.shape`."""
+def fitted(image: Image, wanted: ImageInput, deep: bool = False) -> Array:
+    """Resize an upright image, and return it as uint8 of `wanted.shape`. deep: keep the values of a grey image, as float32. BadImage."""
     import numpy as np
     from PIL import Image
 
-    if image.mode.startswith("I"):  # Pillow would clip 16 bits at 255
+    if deep:
+        image = Image.fromarray(np.asarray(image).astype(np.float32))
+    elif image.mode == "F":
+        raise BadImage("holds floats, whose range is unknown; save it with 8 or 16 bits")
+    elif image.mode.startswith("I"):  # Pillow would clip 16 bits at 255
         image = Image.fromarray((np.asarray(image).clip(0, 65_535) >> 8).astype(np.uint8))
-    if image.mode != (mode := "RGB" if wanted.channels == 3 else "L"):
+    if image.mode != (mode := "F" if deep else "RGB" if wanted.channels == 3 else "L"):
         image = image.convert(mode)
     (height, width), (high, wide) = wanted.size, wanted.resize or wanted.size
     resample = get_args(Resample).index(wanted.resample)

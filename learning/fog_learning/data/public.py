@@ -47,9 +47,11 @@ def with_named(dataset: Dataset, name: str, rows: int, paths: Mapping[str, str],
 
 def public_digest(rows: Array) -> str:
     """16 hex digits, the same for equal values in equal order, whatever type they are stored in."""
+    import numpy as np
+
     digest = hashlib.sha256()
     for first in range(0, len(rows), 256):
-        digest.update(rows[first : first + 256].astype("<f8").tobytes())
+        digest.update(np.asarray(rows[first : first + 256], "<f8").tobytes())
     return digest.hexdigest()[:16]
 
 
@@ -65,4 +67,4 @@ def _read(dataset: Dataset, name: str, paths: Mapping[str, str], env: Mapping[st
             place = entries[0]
     except OSError as error:
         raise DataError(f"{error.filename or name} cannot be read: {error.strerror or error}") from None
-    return load_asked(place, Columns(features=dataset.features), dataset.input_shape).x
+    return load_asked(place, Columns(features=dataset.features, image_input=dataset.image), dataset.input_shape).x

@@ -35,6 +35,9 @@ class TextTokenizer:
         """Return int32 (texts, max_tokens). Each text is first stripped and normalised, as the reader of tables does it."""
         rows = np.full((len(texts), self.max_tokens), NO_TOKEN, np.int32)
         for row, text in zip(rows, texts, strict=True):
-            ids = self._tokenizer.encode(normalize("NFC", text.strip()[: CHARACTERS_PER_TOKEN * self.max_tokens])).ids[: self.max_tokens]
+            try:
+                ids = self._tokenizer.encode(normalize("NFC", text.strip()[: CHARACTERS_PER_TOKEN * self.max_tokens])).ids[: self.max_tokens]
+            except Exception:  # its message may quote the text
+                raise DataError("the model's tokenizer fails on a text; check that it is valid Unicode") from None
             row[: len(ids)] = ids
         return rows

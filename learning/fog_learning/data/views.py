@@ -36,6 +36,8 @@ def seen(x: Array, ids: Array, view: View, *name: int | str) -> Array:
 
     if lack := view.misfit(x.shape[1:]):
         raise DataError(f"data.views: there is no view with {lack}")
+    if view.channels or view.transform != "none":
+        x = np.asarray(x)
     if view.channels:
         x = x[:, view.channels]
     if view.transform == "none" or not len(x):

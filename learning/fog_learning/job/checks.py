@@ -13,6 +13,7 @@ from fog_common.errors import ConfigError
 from fog_learning.job.aggregation import SPARE
 from fog_learning.job.idle import Idle
 from fog_learning.job.objectives import OBJECTIVES, Prices
+from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import Data, Evaluation, GivenScale, JobFile, Partition, Topology
 
 
@@ -42,6 +43,23 @@ def with_windows(job: JobFile) -> JobFile:
     if (outputs := job.model.get("classes", windows.forecast)) != windows.forecast:
         raise ConfigError(f"model.classes: {outputs}, but the forecast has {windows.forecast} values; remove the key")
     return replace(job, model=job.model | {"classes": windows.forecast}) if job.model else job
+
+
+def with_images(job: JobFile) -> JobFile:
+    """Return the job, whose model has the shape that `data.image.size` implies if the server has no data. A ConfigError begins with the key."""
+    data, image = job.data, job.data.image
+    if image is UNSET or not job.model or "registry" in job.model:
+        return job
+    if image.augment and (
+        key := "data.views" if data.views else "data.arrive" if data.arrive else job.privacy.share_samples and "privacy.share_samples"
+    ):
+        raise ConfigError(f"data.image.augment: this does not work with {key}, whose examples are fixed before they are trained on; remove the key")
+    if image.sides is None or is_pretrained(job.model):
+        return job
+    said = job.model.get("input_shape")
+    if isinstance(said, list | tuple) and tuple(said[1:]) != image.sides:
+        raise ConfigError(f"data.image.size: {list(image.sides)}, but model.input_shape is {list(said)}; remove one of the two")
+    return replace(job, model=job.model | {"input_shape": [3, *image.sides]}) if said is None and data.local and not data.views else job
 
 
 MOST_KEPT: Final = 10

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 from collections.abc import Mapping, Sequence
 from functools import cached_property
@@ -19,7 +20,7 @@ from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import function_of
 from fog_learning.core.registry import plan_of
-from fog_learning.data import Dataset, load_dataset
+from fog_learning.data import Columns, Dataset, load_dataset
 from fog_learning.data.exit_holdout import exit_split
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.registered import card_learner, registered_model
@@ -75,9 +76,12 @@ class ExportBackend:
 
     @cached_property
     def _whole(self) -> Dataset:
-        return whole_dataset(
-            self.job, reader_for(pretrained_of(self.card.model), self.weight_files, load_dataset), self._paths, os.environ, self.job.data
-        )
+        image = (self.card.inputs and self.card.inputs.image) or None
+
+        def read(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: Columns) -> Dataset:
+            return load_dataset(name, paths, env, dataclasses.replace(columns, image_input=image))
+
+        return whole_dataset(self.job, reader_for(pretrained_of(self.card.model), self.weight_files, read), self._paths, os.environ, self.job.data)
 
     def learner_process(self) -> LearnerProcess:
         """Prepare the process of the version's Learner, which starts with its first call. Raises Refused if its code may not run here."""

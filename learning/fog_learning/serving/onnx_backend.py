@@ -23,6 +23,8 @@ FATAL: Final = 4
 """Level of the runtime's own log, whose errors may quote inputs."""
 _OPERATOR: Final = re.compile(r"while running (\w+) node\. Name:'([^']*)'")
 """Type and name of the operator in an error of the runtime."""
+PLANNED_ROW_BYTES: Final = 500_000
+"""The runtime's planned allocation saves a small model time, but takes the memory of a batch twice."""
 RUNTIME_NAMES: Final = {"tensorrt": "TensorrtExecutionProvider", "cuda": "CUDAExecutionProvider", "openvino": "OpenVINOExecutionProvider"}
 
 
@@ -61,7 +63,10 @@ class OnnxBackend(SessionBackend):
         return built_providers()
 
     def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
-        session = runtime_session(content, self._threads, export.memory_bytes + run_bytes if has_free_axes(export.signature) else 0)
+        options = session_options(self._threads, export.memory_bytes + run_bytes if has_free_axes(export.signature) else 0)
+        if export.memory and export.memory.row_bytes > PLANNED_ROW_BYTES:
+            options.enable_mem_pattern = False
+        session = runtime_session(content, options=options)
         shapes = {each.name: [size if isinstance(size, int) else -1 for size in each.shape] for each in session.get_inputs()}
         for spec in export.signature.inputs:
             if spec.name not in shapes:

@@ -48,6 +48,10 @@ class SessionBackend(ABC):
         self.providers = Providers(providers, self.built_providers(), lambda provider: ProviderProcess(provider, limits))
         self.graphs: WeakValueDictionary[tuple[StoredFile, Signature], Runnable] = WeakValueDictionary()
         """Of the blocks that a session holds."""
+        self.opened: list[int] = []
+        """The version of each whole model that it has tried to load."""
+        self.most_rows = 0
+        """Of one run so far."""
         self._functions = {row.name: function_of(row.function) for row in method_of(job).ops if row.engine == "onnx"}
 
     @abstractmethod

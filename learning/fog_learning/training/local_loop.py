@@ -170,7 +170,7 @@ class SupervisedLearner(Learner):
         return _Scaled(module, self._some_rows)
 
     def example_input(self) -> Tensor:
-        return self._some_rows.x[:2].to(self._backend.dtype)
+        return self._some_rows.stored(slice(2)).to(self._backend.dtype)
 
     @cached_property
     def _backend(self) -> TorchBackend:
@@ -222,7 +222,7 @@ class _Scaled(nn.Module):
 
     def __init__(self, model: nn.Module, rows: Examples) -> None:
         super().__init__()
-        self.model, self._rows = model, replace(rows, x=rows.x[:0].clone(), y=rows.y[:0].clone())
+        self.model, self._rows = model, replace(rows, x=rows.stored(slice(0)).clone(), y=rows.y[:0].clone())
 
     def forward(self, x: Tensor) -> Tensor:
         rows = self._rows

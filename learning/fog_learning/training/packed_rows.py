@@ -21,7 +21,7 @@ def pack_rows(backend: TensorBackend, slot: int, index: Tensor) -> Weights:
     if not backend.job.privacy.share_samples:
         raise Refused("rows stay on this node: the job does not set `privacy: {share_samples: true}`")
     rows = backend.rows.train(slot)
-    value = Weights({"x": rows.x[index], "y": as_sent(rows.y[index], backend.models.spec.classes)})
+    value = Weights({"x": rows.stored(index), "y": as_sent(rows.y[index], backend.models.spec.classes)})
     value.update(shift=rows.shift, divide=rows.divide)
     if rows.targets is not None:
         value["target_shift"], value["target_divide"] = rows.targets
@@ -38,7 +38,7 @@ def require_rows(backend: TensorBackend, value: Mapping[str, Tensor]) -> None:
     shape, outputs = backend.models.spec.input_shape, backend.models.spec.classes
     try:
         x, y, shift, divide = (value[name] for name in ("x", "y", "shift", "divide"))
-        if x.shape[1:] != shape or not shift.shape == divide.shape == (shape[0], *(1,) * (len(shape) - 1)):
+        if x.shape[1:] != shape or not {shift.shape, divide.shape} <= {(first, *(1,) * (len(shape) - 1)) for first in (1, shape[0])}:
             raise OpError(f"rows of shape {tuple(x.shape[1:])} were received, but the model takes {tuple(shape)}")
         regression = backend.job.regression
         if len(y) != len(x) or y.numel() != len(x) * (outputs if regression else 1) or y.is_floating_point() != regression:

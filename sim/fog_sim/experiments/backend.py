@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Final
 
 from fog_learning.core.backend import Backend
@@ -18,6 +19,7 @@ _held: Final[dict[tuple[str, Columns], Dataset]] = {}
 
 def read_once(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: Columns = Columns()) -> Dataset:
     """The data set of load_dataset, kept in memory until another one is read."""
+    columns = replace(columns, reading="whole", input_shape=())
     if (name, columns) not in _held:
         _held.clear()
         _held[name, columns] = load_dataset(name, paths, env, columns)

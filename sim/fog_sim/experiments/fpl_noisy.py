@@ -98,4 +98,4 @@ def _epoch(setup: FiveSources, model: JointModel, epoch: int, slot: int) -> Sour
 
 def _turn_to_noise(backend: TorchBackend, slot: int, draws: torch.Generator) -> None:
     for rows in (backend.rows.train(slot), backend.rows.held(slot)):
-        rows.x.random_(0, 256, generator=draws)
+        rows.x = rows.stored(slice(None)).random_(0, 256, generator=draws)

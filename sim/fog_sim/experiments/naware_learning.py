@@ -58,7 +58,9 @@ class PlannedTraining:
             stay = ways == -1
             kept.append(Weights({"row": torch.from_numpy(row[stay]), "interval": torch.from_numpy(interval[stay])}))
             at = torch.from_numpy(row)
-            parcels.append((rows.x[at], as_sent(rows.y[at], self._backend.models.spec.classes), torch.from_numpy(interval), torch.from_numpy(ways)))
+            parcels.append(
+                (rows.stored(at), as_sent(rows.y[at], self._backend.models.spec.classes), torch.from_numpy(interval), torch.from_numpy(ways))
+            )
         x, y, when, receiver = (torch.cat(each) for each in zip(*parcels, strict=True))
         scale = self._backend.rows.train(0)
         foreign = []

@@ -18,6 +18,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fog_learning.data.known import DATASETS
+from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 
@@ -43,6 +44,8 @@ LIGHT_BYTES: Final = 60_000_000
 """The same without torch."""
 SERVING_BYTES: Final = 110_000_000
 """The same with ONNX Runtime and an HTTP server in place of torch."""
+TRANSFORMERS_BYTES: Final = 300_000_000
+"""What a pretrained model adds besides its weights: the library, one example's activations, and the cache of images."""
 UPDATE_FLOPS: Final = 8.0
 """FLOPs per parameter of an operation that touches the weights once (an optimiser step, a mean); bound by memory, hence more than its
 arithmetic."""
@@ -134,6 +137,8 @@ def role_bytes(job: JobFile, spec: ModelSpec, copies: float, trains: bool = Fals
     light: it needs no torch. From WORKER_BYTES on torch counts all the same, so that the number tells its interpreter (`interpreter_bytes`).
     """
     need = worker_bytes(job, spec.parameters, activations(spec) * job.train.batch_size * 2 if trains else 0, copies)
+    if not light and (section := pretrained_of(job.model)) is not None and section.base is not None:
+        need += TRANSFORMERS_BYTES + (0 if spec.factory else section.base.file.size_bytes)
     without = need - WORKER_BYTES + LIGHT_BYTES
     return without if light and not spec.factory and without < WORKER_BYTES else need
 

@@ -12,6 +12,7 @@ from fog_common.wire.types import FEW
 from fog_learning.data import load_dataset, unpacked
 from fog_learning.data.base import Columns, DataError, Unclear
 from fog_learning.data.choice import LABEL_COLUMNS
+from fog_learning.data.contents import surveyed
 from fog_learning.data.parts import visible
 from fog_learning.data.table_files import Parts, table_files
 from fog_learning.data.table_reader import Column, open_table
@@ -80,7 +81,7 @@ def _may_be_a_row(columns: dict[str, Column], format: TableFormat) -> bool:
 
 def _arrays(name: str, path: Path, label: str) -> Source:
     try:
-        dataset = load_dataset(name, {name: str(path)}, {}, Columns(label or None))
+        dataset = load_dataset(name, {name: str(path)}, {}, surveyed(name, str(path), Columns(label or None)))
     except Unclear:
         dataset = load_dataset(name, {name: str(path)}, {}, Columns(label or None, numbers=True))
     x, y = np.concatenate([dataset.train_x, dataset.test_x]), np.concatenate([dataset.train_y, dataset.test_y])

@@ -23,7 +23,7 @@ def samples(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: 
         raise Refused("samples stay on this node: the job does not set `privacy: {share_samples: true}`")
     rows = backend.rows.train(backend.slot_of(task, numbers))
     y = as_sent(rows.y, backend.models.spec.classes)
-    value = Weights({"x": rows.x, "y": y, "shift": rows.shift, "divide": rows.divide})
+    value = Weights({"x": rows.stored(slice(None)), "y": y, "shift": rows.shift, "divide": rows.divide})
     if rows.targets is not None:
         value["target_shift"], value["target_divide"] = rows.targets
     return {"samples": value}, {"examples": float(len(rows))}

@@ -43,6 +43,8 @@ class Admitted(Struct, gc=False):
     due: float
     refused: bool = False
     """Its deadline has passed while its batch was computed."""
+    media: bool = False
+    """It has image files or texts that are not decoded yet."""
 
     def joins(self, other: Admitted) -> bool:
         return self.runner.batches and self.runner == other.runner and self._form() == other._form()

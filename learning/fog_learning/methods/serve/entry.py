@@ -19,7 +19,7 @@ from fog_learning.core.op import TOUCH_FLOPS
 from fog_learning.methods.serve.backlog import Admitted, Caller, RequestQueue
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.versions import NodeVersions, RunningVersion
-from fog_learning.serving.inference.checks import request_problem
+from fog_learning.serving.inference.checks import is_media, request_problem
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferReply, InferRequest, InferTensors, RefusalReason, tensor_bytes
 from fog_learning.serving.inference.ops import ShadowResult, ShadowTrial
 
@@ -250,7 +250,8 @@ class EntryTask(Machine, kw_only=True):
         if len(queue.waiting) >= plan.queue_requests or queue.size_bytes + size > plan.queue_bytes:
             return [self._refuse(caller, "queue_full", "the node's queue is full; try again later")]
         due = now + (request.deadline_s if 0 < request.deadline_s < plan.deadline_s else plan.deadline_s)
-        queue.add(Admitted(caller, request, runner, request.inputs[0].shape[0] if runner.batches else 1, size, now, due))
+        rows = request.inputs[0].shape[0] if runner.batches else 1
+        queue.add(Admitted(caller, request, runner, rows, size, now, due, media=is_media(request.inputs, release.export.signature)))
         return self._wake(due)
 
     def _absent(self, version: int) -> tuple[RefusalReason, str]:
@@ -283,7 +284,12 @@ class EntryTask(Machine, kw_only=True):
 
     def _most_rows(self, first: int) -> int:
         """Of a batch that begins with the request at this index."""
-        return self.plan.max_batch
+        return self._max_batch
+
+    @property
+    def _max_batch(self) -> int:
+        deployment = self.versions.deployment
+        return min(self.plan.max_batch, (deployment and deployment.max_batch) or self.plan.max_batch)
 
     def _run(self, now: float) -> list[Command]:
         self.session = self.batch[0].runner.session
@@ -293,7 +299,10 @@ class EntryTask(Machine, kw_only=True):
         """The op that takes the batch through a whole model."""
         assert self.session is not None
         flops, inputs = self.batch[0].runner.flops * sum(each.rows for each in self.batch), [each.request.inputs for each in self.batch]
-        return RunOn("infer", {"session": self.session}, ("infer",), {"flops": flops, "batch": self.batches}, argument=inputs)
+        flops = 0.0 if self.batch[0].media else flops  # unknown, so that the thread of the server never decodes
+        return RunOn(
+            "infer", {"session": self.session}, ("infer",), {"flops": flops, "batch": self.batches, "max_batch": self._max_batch}, argument=inputs
+        )
 
     def _interrupt(self) -> list[Command]:
         """End a batch for which no request waits any more."""
@@ -403,7 +412,7 @@ class EntryTask(Machine, kw_only=True):
                 "load",
                 {},
                 ("load",),
-                {"max_batch": self.plan.max_batch, "run_bytes": self.plan.run_mb << 20, "flops": flops},
+                {"max_batch": self._max_batch, "run_bytes": self.plan.run_mb << 20, "flops": flops},
                 argument=release,
                 aside=True,
             ),

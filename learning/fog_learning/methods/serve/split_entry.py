@@ -97,6 +97,10 @@ class SplitEntry(EntryTask, kw_only=True):
 
     def _take(self, event: Event, now: float) -> list[Command]:
         match event:
+            case Ran(("decode",)):
+                return self._decoded(event.result, now)
+            case Failed(("decode",), why):
+                return self._decoded([InferRefusal("failed", why)] * len(self.batch), now)
             case Ran(("advance",)):
                 return self._advanced(event.result[0], now)
             case Delivered(sender, Scores(number, ended)):
@@ -171,6 +175,9 @@ class SplitEntry(EntryTask, kw_only=True):
 
     def _run(self, now: float) -> list[Command]:
         version, rows = self.batch[0].runner.version, sum(each.rows for each in self.batch)
+        if self.batch[0].media:
+            argument = self.parts.releases[version].export.signature, [each.request.inputs for each in self.batch]
+            return [RunOn("decode", {}, ("decode",), {"flops": 0}, argument=argument)]
         way = self.ways.best[version]
         if rows > way.most_rows and rows > (way := self.ways.alone.get(version, way)).most_rows:
             why = f"the activations and outputs of {rows} rows have more than {MAX_TENSOR_BYTES >> 20} MB; send at most {way.most_rows}"
@@ -188,6 +195,17 @@ class SplitEntry(EntryTask, kw_only=True):
             "look": look,
         }
         return [RunOn("advance", {"session": way.session}, ("advance",), numbers, argument=[inputs]), *timing]
+
+    def _decoded(self, results: list[InferTensors | InferRefusal], now: float) -> list[Command]:
+        """Requests with images go back to their places in the queue with pixels, since their chain may have changed meanwhile."""
+        commands, batch, self.batch = [], self.batch, []
+        for each, result in zip(batch, results, strict=True):
+            if not isinstance(result, InferRefusal):
+                each.request, each.media = replace(each.request, inputs=result), False
+            elif not each.refused:
+                commands.append(self._give_up(each, result.reason, result.why))
+        self.queue.put_back([each for each in batch if not each.refused])
+        return commands + self._expire_if_due(now)
 
     def _end_here(self, results: list[InferTensors | InferRefusal], now: float) -> list[Command]:
         assert self.way is not None

@@ -37,12 +37,12 @@ def main() -> int:
     parser.add_argument("--card", type=Path, help="JSON file with the card, for a result without one")
     parser.add_argument("--card-out", type=Path, help="file for the card that SOURCE has inside, as JSON")
     parser.add_argument("--claimed", type=Path, help="JSON file with an Export that a node has made of SOURCE: check its files in FOLDER, write none")
-    parser.add_argument("--cpu-s", type=int, help="default: 20, and 1 for each 4 MB of SOURCE or the claimed file")
+    parser.add_argument("--cpu-s", type=int, help="default: 20, and 1 for each 4 MB of SOURCE, or 10 for each MB of a claimed file")
     parser.add_argument("--memory-mb", type=int, help="default: 1024, and 12 times that size")
     options = parser.parse_args()
     size_mb = options.source.stat().st_size >> 20 if options.source.is_file() else 0
     size_mb = max(size_mb, _claimed_mb(options.claimed, options.folder))
-    cpu_s, memory_mb = options.cpu_s or 20 + size_mb // 4, options.memory_mb or 1024 + 12 * size_mb
+    cpu_s, memory_mb = options.cpu_s or 20 + (10 * size_mb if options.claimed else size_mb // 4), options.memory_mb or 1024 + 12 * size_mb
     parent = os.getpid()
     if not (child := os.fork()):
         die_with_parent(parent)

@@ -33,7 +33,7 @@ class RawRows(Struct, frozen=True):
         """All inputs of the session's model, in its types."""
         numbers = {} if self.scale is None else {key: np.array(getattr(self.scale, key), np.float64) for key in SCALE_INPUTS}
         for first in range(0, len(self.labels), BATCH_ROWS):
-            yield numbers | {name: rows[first : first + BATCH_ROWS].astype(session.dtypes[name]) for name, rows in self.inputs.items()}
+            yield numbers | {name: np.asarray(rows[first : first + BATCH_ROWS]).astype(session.dtypes[name]) for name, rows in self.inputs.items()}
 
 
 def outputs_of(session: TrialSession, rows: RawRows) -> Array:

@@ -19,11 +19,10 @@ from fog_learning.serving.export.blocks import block_models
 from fog_learning.serving.export.borders import Chain
 from fog_learning.serving.export.graph import BlockModel
 from fog_learning.serving.export.heads import head_model
+from fog_learning.serving.export.memory import session_memory
 from fog_learning.serving.export.screening import check_strings, screen
 from fog_learning.serving.export.trial import TrialSession, tried_signature
 
-COPIES: Final = 2
-"""While a session opens it holds so many of the file (read, parsed), and so many of the constants (plain, packed)."""
 BATCH_ROWS: Final = 32
 MEASURED_STEP_BYTES: Final = 64 << 20
 """Measured memory counts in such steps, so that the estimate for a usual model is the same each time."""
@@ -58,8 +57,9 @@ def checked_file(content: bytes) -> ExportFiles:
         check_strings(content)
     signature = tried_signature(session)
     grown = psutil.Process().memory_info().rss - before
-    estimate = COPIES * (len(content) + max(constant_bytes, len(content))) + row_bytes * (BATCH_ROWS if signature.batches else 1)
-    export = Export("float32", stored_file(content), signature, max(estimate, grown - grown % MEASURED_STEP_BYTES))
+    memory = session_memory(len(content), constant_bytes, row_bytes, signature, session.metadata["tokenizer"] if signature.text else "")
+    memory = replace(memory, load_bytes=max(memory.load_bytes, grown - grown % MEASURED_STEP_BYTES))
+    export = Export("float32", stored_file(content), signature, memory.for_batch(BATCH_ROWS if signature.batches else 1), memory=memory)
     try:
         msgspec.json.decode(msgspec.json.encode(export), type=Export)
     except msgspec.ValidationError as error:

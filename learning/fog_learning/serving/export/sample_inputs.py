@@ -34,7 +34,8 @@ def model_rows(dataset: Dataset, job: JobFile, plan: ExportPlan, card: ModelCard
         if card.sources:
             return RawRows(parts, y)
         scale = card.scales[node] if signature.own_scale else None
-        return RawRows(_inputs(np.concatenate(list(parts.values())), dataset, signature), np.concatenate([y] * len(parts)), scale)
+        every = list(parts.values())
+        return RawRows(_inputs(np.concatenate(every) if every[1:] else every[0], dataset, signature), np.concatenate([y] * len(parts)), scale)
 
     drawn = dataset.numbered().limited(plan.calibration_rows, None, job.seed)
     return rows(drawn.train_x, drawn.train_y, drawn.ids), rows(drawn.test_x, drawn.test_y, drawn.test_ids)

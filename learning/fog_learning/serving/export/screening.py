@@ -14,6 +14,7 @@ from onnx import FunctionProto, GraphProto, ModelProto, NodeProto, SparseTensorP
 
 from fog_common.errors import ConfigError
 from fog_learning.serving.export.graph import all_nodes, fed_inputs, protobuf_parts, subgraphs
+from fog_learning.serving.export.memory import live_bytes
 
 _PASSING: Final = {"Identity", "Reshape", "Flatten", "Squeeze", "Unsqueeze", "Transpose", "Slice", "Split"}
 """Their outputs hold each string at most once."""
@@ -70,7 +71,7 @@ _SIZED_BY: Final = {
 
 
 def screen(content: bytes) -> tuple[int, int]:
-    """Check a file; (bytes of its constants, bytes that it computes for one row), as far as shapes can be inferred."""
+    """Check a file; (bytes of its constants, most bytes of one row that are alive at once), as far as shapes can be inferred."""
     try:
         model = ModelProto.FromString(content)
     except Exception:  # the error's type depends on the build of protobuf
@@ -175,20 +176,27 @@ def _check_suppression(node: NodeProto, constants: Mapping[str, TensorProto], fi
 
 def _sizes(model: ModelProto, varying: set[str]) -> tuple[int, int]:
     """As `screen`; the model loses its weights."""
-    constant = row = 0
+    constant = 0
     for tensor in model.graph.initializer:
         constant += prod(tensor.dims) * helper.tensor_dtype_to_np_dtype(tensor.data_type).itemsize
         if prod(tensor.dims) > 1024 and tensor.data_type not in (TensorProto.INT64, TensorProto.INT32):  # inference copies the model
             tensor.ClearField("raw_data")
     del model.graph.value_info[:]
-    graph = onnx.shape_inference.infer_shapes(model).graph
+    for info in fed_inputs(model.graph):
+        for dim in info.type.tensor_type.shape.dim[:1]:
+            dim.dim_value = max(dim.dim_value, 1)
+    try:
+        graph = onnx.shape_inference.infer_shapes(model, data_prop=True).graph
+    except onnx.shape_inference.InferenceError:  # onnx cannot follow every computation of a shape
+        graph = onnx.shape_inference.infer_shapes(model).graph
+    sizes = {}
     for each in (graph, *(body for node in all_nodes(graph.node) for body in subgraphs(node))):
         for info in (*fed_inputs(each), *each.value_info, *each.output):
             if element := info.type.tensor_type.elem_type:
                 values = _values(info.name, [max(dim.dim_value, 1) for dim in info.type.tensor_type.shape.dim])
-                size = values * helper.tensor_dtype_to_np_dtype(element).itemsize
-                constant, row = (constant, row + size) if info.name in varying else (constant + size, row)
-    return constant, row
+                sizes[info.name] = values * helper.tensor_dtype_to_np_dtype(element).itemsize
+    constant += sum(size for name, size in sizes.items() if name not in varying)
+    return constant, live_bytes(graph, {name: size for name, size in sizes.items() if name in varying})
 
 
 def _values(name: str, dims: Iterable[int]) -> int:

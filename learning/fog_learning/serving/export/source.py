@@ -62,7 +62,9 @@ def check_claimed(claimed: Export, store: FileStore, source: bytes, card: ModelC
     content = load_file(store, claimed.whole)
     tried = checked_file(content).export
     made, expected = ModelProto.FromString(content), model.proto
-    if (made.graph.input, made.graph.output, made.metadata_props) != (expected.graph.input, expected.graph.output, expected.metadata_props):
+    noted = [each for each in made.metadata_props if each.key != "tokenizer" or not tried.signature.text]  # only the node has the base
+    wanted = [each for each in expected.metadata_props if each.key != "image" or tried.signature.image]  # an older node writes none
+    if (made.graph.input, made.graph.output, noted) != (expected.graph.input, expected.graph.output, wanted):
         raise ConfigError("the exported file has other inputs, outputs or classes than the version's model")
     if why := loss_refusal(claimed.precision, claimed.lost, claimed.held_out_rows, "the node"):
         raise ConfigError(why)
@@ -70,7 +72,7 @@ def check_claimed(claimed: Export, store: FileStore, source: bytes, card: ModelC
     if claimed.blocks and not _chain_holds(TrialSession(content), claimed, store, chain):
         raise ConfigError("the chain of the exported blocks does not give the answers of the whole model")
     borders = chain.borders(model.block_flops or {name: border.flops for name, border in claimed.borders.items()})
-    checked = replace(claimed, signature=tried.signature, memory_bytes=tried.memory_bytes, borders=borders)
+    checked = replace(claimed, signature=tried.signature, memory_bytes=tried.memory_bytes, memory=tried.memory, borders=borders)
     return _with_table(replace(checked, exits=_checked_heads(checked, model, store)), claimed)
 
 

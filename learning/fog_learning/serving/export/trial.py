@@ -13,6 +13,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
+from fog_common.wire.media import ImageInput, TextInput
 from fog_common.wire.serving import Datatype, ServedColumn, Signature, TensorSpec
 from fog_common.wire.types import MANY, Names
 from fog_common.wire.windows import Windowing
@@ -87,7 +88,7 @@ def tried_signature(session: TrialSession) -> Signature:
     outputs = tuple(_observed(spec, seen, batches) for spec, *seen in zip(session.outputs, *runs, strict=True))
     classes, features = _names(session, "classes", outputs[0].shape[-1:]), _names(session, "features", inputs[0].shape[1:2])
     signature = Signature(inputs, outputs, classes, features, batches=batches, own_scale=session.own_scale, trial_length=length)
-    signature = _with_windows(session, signature)
+    signature = _with_media(session, _with_windows(session, signature))
     return _with_columns(session, replace(signature, probabilities=False) if classes else signature)
 
 
@@ -188,6 +189,22 @@ def _with_windows(session: TrialSession, signature: Signature) -> Signature:
         return signature
     takes = [spec.shape[1:] for spec in signature.inputs] == [(len(signature.features), windows.length)]
     return replace(signature, windows=windows) if takes else signature
+
+
+def _with_media(session: TrialSession, signature: Signature) -> Signature:
+    """Add the preprocessing of images or texts that the file's metadata describes, if its one input takes the result."""
+    spec, *others = signature.inputs
+    if others or spec.shape[:1] not in ((-1,), (1,)):
+        return signature
+    with suppress(msgspec.MsgspecError):
+        image = msgspec.json.decode(session.metadata.get("image", ""), type=ImageInput)
+        if spec.shape[1:] == image.shape and spec.datatype in ("UINT8", "FP16", "FP32", "FP64"):
+            return replace(signature, image=image)
+    with suppress(msgspec.MsgspecError):
+        text = msgspec.json.decode(session.metadata.get("text", ""), type=TextInput)
+        if spec.shape[1:] == (text.max_tokens,) and spec.datatype in ("INT32", "INT64", "FP32") and "tokenizer" in session.metadata:
+            return replace(signature, text=text)
+    return signature
 
 
 def _names(session: TrialSession, key: str, length: tuple[int, ...]) -> tuple[str, ...]:

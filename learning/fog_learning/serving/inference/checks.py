@@ -9,7 +9,15 @@ from typing import Final
 from fog_common.wire.serving import Datatype, Signature, TensorSpec
 from fog_common.wire.text import printable
 from fog_learning.data.served_columns import fits
-from fog_learning.serving.inference.messages import LENGTH_BYTES, MOST_TEXTS, InferRequest, InferTensor, unpacked_texts
+from fog_learning.serving.inference.messages import (
+    LENGTH_BYTES,
+    MAX_TENSOR_BYTES,
+    MOST_TEXTS,
+    InferRequest,
+    InferTensor,
+    unpacked_bytes,
+    unpacked_texts,
+)
 
 DTYPES: Final[dict[Datatype, str]] = {
     "BOOL": "|b1",
@@ -29,10 +37,15 @@ DTYPES: Final[dict[Datatype, str]] = {
 """As numpy names them."""
 ITEM_BYTES: Final = {datatype: LENGTH_BYTES if datatype == "BYTES" else int(dtype[2]) for datatype, dtype in DTYPES.items()}
 """Of BYTES, the least."""
+MOST_MEDIA: Final = 256
+"""Images or texts of one request."""
+IMAGE_STARTS: Final = (b"\xff\xd8\xff", b"\x89PNG")
 
 
 def request_problem(request: InferRequest, signature: Signature) -> str:
     """Why the model cannot take the request, for a person; '' if it can."""
+    if is_media(request.inputs, signature):
+        return _media_problem(request.inputs[0], signature) or _outputs_problem(request, signature)
     given = {tensor.name: tensor for tensor in request.inputs}
     for spec in signature.inputs:
         if spec.name not in given or len(request.inputs) != len(signature.inputs):
@@ -41,6 +54,29 @@ def request_problem(request: InferRequest, signature: Signature) -> str:
             return f"input {spec.name!r} {problem}"
     if signature.batches and len(given) > 1 and len({tensor.shape[:1] for tensor in request.inputs}) > 1:
         return "all inputs must have the same number of rows"
+    return _outputs_problem(request, signature)
+
+
+def is_media(inputs: Sequence[InferTensor], signature: Signature) -> bool:
+    """Whether a request has image files or texts, under any name, of which the node makes the model's numbers."""
+    return signature.takes_media and len(inputs) == 1 and inputs[0].datatype == "BYTES"
+
+
+def _media_problem(tensor: InferTensor, signature: Signature) -> str:
+    spec, kind = signature.inputs[0], "images" if signature.image else "texts"
+    if not tensor.shape or not tensor.shape[0] or tensor.shape[1:] not in ((), (1,)):
+        return f"input {tensor.name!r} has shape {list(tensor.shape)}; that of {kind} is [their number]"
+    most = min(MOST_MEDIA, MAX_TENSOR_BYTES // (prod(spec.shape[1:]) * ITEM_BYTES[spec.datatype])) if signature.batches else 1
+    if tensor.shape[0] > most:
+        return f"the request has {tensor.shape[0]} {kind}, and the limit for this model is {most}; send fewer at a time"
+    try:
+        (unpacked_bytes if signature.image else unpacked_texts)(tensor.data, tensor.shape[0])
+    except ValueError as error:
+        return f"input {tensor.name!r} {error}"
+    return ""
+
+
+def _outputs_problem(request: InferRequest, signature: Signature) -> str:
     if request.outputs:
         if unknown := set(request.outputs) - {spec.name for spec in signature.outputs}:
             return f"the model has no output {min(unknown)!r}, only {_names(signature.outputs)}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import accumulate, pairwise
 from typing import Any, Final
 
 import numpy as np
@@ -15,11 +16,14 @@ from fog_common.wire.serving import Release, Signature
 from fog_common.wire.text import printable
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
+from fog_learning.data.errors import DataError
+from fog_learning.data.tokens import TextTokenizer
 from fog_learning.serving.inference.arrays import array_tensor, holds_nan, values_problem
 from fog_learning.serving.inference.checks import request_problem
-from fog_learning.serving.inference.messages import InferRefusal, InferRequest, InferTensors
+from fog_learning.serving.inference.media import media_rows
+from fog_learning.serving.inference.messages import InferRefusal, InferRequest, InferTensor, InferTensors
 from fog_learning.serving.inference.ops import ShadowResult, ShadowTrial
-from fog_learning.serving.inference.session import BadRun, Feed, ModelSession, Terminable, feed_of, scale_feed
+from fog_learning.serving.inference.session import BadRun, Feed, ModelSession, Terminable, scale_feed
 from fog_learning.serving.providers.choice import Source
 from fog_learning.serving.session_backend import SessionBackend
 
@@ -35,13 +39,18 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers:
         "",
         Source(partial(load_file, inputs["files"], release.export.whole), release.export, int(numbers["max_batch"]), scale_feed(release)),
     )
+    backend.opened.append(release.version)
     try:
         content = source.read()
         failure = "the file does not load: "
         graph = backend.open(content, release.export, int(numbers["run_bytes"]))
+        del content
+        text = release.export.signature.text
+        tokenizer = TextTokenizer(graph.metadata("tokenizer"), text.max_tokens) if text and hasattr(graph, "metadata") else None
         graph = backend.providers.used_by(backend.providers.offer(graph, source), release.version)
         failure = "the self-test failed: "
         session = ModelSession(graph, release, source.max_batch)
+        session.tokenizer = tokenizer
     except Exception as error:
         return {"result": failure + load_failure(error)}, {}
     return {"session": session, "result": ""}, {}
@@ -54,19 +63,46 @@ def load_failure(error: Exception) -> str:
 
 
 def infer(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
-    """Compute requests that differ in their first axis only as one batch; if that fails, each alone. numbers: batch, its number."""
-    session, feeds = inputs["session"], [feed_of(request) for request in inputs["argument"]]
-    options = session.begin(int(numbers["batch"]))
+    """Compute requests that differ in their first axis only as one batch; if that fails, each alone. numbers: batch, its number; max_batch."""
+    session: ModelSession = inputs["session"]
+    options, feeds, refusals = session.begin(int(numbers["batch"])), [], {}
+    if "max_batch" in numbers:
+        session.limit(int(numbers["max_batch"]))
+    for at, request in enumerate(inputs["argument"]):
+        try:
+            feeds.append(session.feed(request, options))
+        except DataError as error:
+            refusals[at] = InferRefusal("bad_input", str(error))
+    results = _together(session, feeds, options) or [_alone(session, feed, options) for feed in feeds]
+    backend.most_rows = session.most_rows
+    for at, refusal in refusals.items():
+        results.insert(at, refusal)
+    return {"result": results}, {}
+
+
+def _together(session: ModelSession, feeds: list[Feed], options: Terminable) -> list[InferTensors | InferRefusal]:
+    """[] for fewer than two requests, and if one of them spoils the batch."""
     if len(feeds) > 1:
         with suppress(Exception):
             joined = {name: np.concatenate([feed[name] for feed in feeds]) for name in feeds[0]}
-            outputs, answers, end = session.run(joined, options), [], 0
+            outputs, name = session.run(joined, options), session.signature.inputs[0].name
             if not _problem(session.signature, joined):
-                for request in inputs["argument"]:
-                    first, end = end, end + request[0].shape[0]
-                    answers.append(_tensors(session.signature, [output[first:end] for output in outputs]))
-                return {"result": answers}, {}
-    return {"result": [_alone(session, feed, options) for feed in feeds]}, {}
+                ends = pairwise(accumulate((len(feed[name]) for feed in feeds), initial=0))
+                return [_tensors(session.signature, [output[first:end] for output in outputs]) for first, end in ends]
+    return []
+
+
+def decode(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
+    """Make pixels of each request's images, for a model that is run by blocks."""
+    signature, requests = inputs["argument"]
+
+    def pixels(tensor: InferTensor) -> InferTensors | InferRefusal:
+        try:
+            return (array_tensor(signature.inputs[0], media_rows(tensor, signature, None)),)
+        except DataError as error:
+            return InferRefusal("bad_input", str(error))
+
+    return {"result": [pixels(request[0]) for request in requests]}, {}
 
 
 def interrupt(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
@@ -104,26 +140,27 @@ def shadow(backend: SessionBackend, task: str, inputs: Mapping[str, Any], number
     for the version that begins, and other threads disturb single ones.
     """
     trial: ShadowTrial = inputs["argument"]
-    active, standby, feed = inputs["active"], inputs["standby"], feed_of(trial.inputs)
+    active, standby = inputs["active"], inputs["standby"]
     order = -1 if trial.standby_first else 1
     sessions = (active, standby)[::order]
-    old, new = [_tried(session, trial, feed) for session in sessions][::order]
+    tried = [_tried(session, trial) for session in sessions]
+    (old, _), (new, _) = tried[::order]
     if old is None or new is None:
         return {"result": ShadowResult(float(old is new), None if old is None else 0.0, None if new is None else 0.0)}, {}
     pairs: list[list[float]] = []
     while len(pairs) < 2 or (len(pairs) < TIMED_PAIRS and sum(map(sum, pairs)) < TIMING_S):
-        pairs.append([session.seconds(feed) for session in sessions][::order])
+        pairs.append([session.seconds(feed) for session, (_, feed) in zip(sessions, tried, strict=True)][::order])
     active_s, standby_s = map(min, zip(*pairs, strict=True))
     return {"result": ShadowResult(_agreement(trial, old, new, active.signature, standby.signature), active_s, standby_s)}, {}
 
 
-def _tried(session: ModelSession, trial: ShadowTrial, feed: Feed) -> NDArray[Any] | None:
-    """The first output, with at least two axes; None if the version refuses the request, fails, or gives NaN."""
-    if not request_problem(InferRequest(trial.inputs), session.signature) and not _problem(session.signature, feed):
-        with suppress(Exception):
+def _tried(session: ModelSession, trial: ShadowTrial) -> tuple[NDArray[Any] | None, Feed]:
+    """(the first output, with at least two axes; the feed). No output if the version refuses the request, fails, or gives NaN."""
+    with suppress(Exception):
+        if not (request_problem(InferRequest(trial.inputs), session.signature) or _problem(session.signature, feed := session.feed(trial.inputs))):
             output = session.run(feed)[0]
-            return None if holds_nan(output) else output if output.ndim > 1 else output.reshape(-1, 1)
-    return None
+            return None if holds_nan(output) else output if output.ndim > 1 else output.reshape(-1, 1), feed
+    return None, {}
 
 
 def _agreement(trial: ShadowTrial, old: NDArray[Any], new: NDArray[Any], was: Signature, now: Signature) -> float:

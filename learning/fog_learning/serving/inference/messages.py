@@ -22,19 +22,28 @@ MOST_TEXTS: Final = 100_000
 
 def packed_texts(texts: Iterable[str]) -> bytes:
     """UnicodeError for a lone surrogate."""
-    return b"".join(len(text).to_bytes(LENGTH_BYTES, "little") + text for text in map(str.encode, texts))
+    return packed_bytes(map(str.encode, texts))
+
+
+def packed_bytes(values: Iterable[bytes]) -> bytes:
+    return b"".join(len(value).to_bytes(LENGTH_BYTES, "little") + value for value in values)
 
 
 def unpacked_texts(data: bytes, count: int) -> list[str]:
     """ValueError, without a value in it, unless the data is exactly `count` strings."""
-    texts: list[str] = []
+    try:
+        return [text.decode() for text in unpacked_bytes(data, count)]
+    except UnicodeError:
+        raise ValueError("has a string that is not UTF-8") from None
+
+
+def unpacked_bytes(data: bytes, count: int) -> list[bytes]:
+    """The same for strings of any bytes."""
+    texts: list[bytes] = []
     end = 0
     while len(texts) < count and (start := end + LENGTH_BYTES) <= len(data):
         end = start + int.from_bytes(data[end:start], "little")
-        try:
-            texts.append(data[start:end].decode() if end <= len(data) else "")
-        except UnicodeError:
-            raise ValueError("has a string that is not UTF-8") from None
+        texts.append(data[start:end])
     if (len(texts), end) != (count, len(data)):
         raise ValueError(f"does not hold {count} strings, each behind its length in {LENGTH_BYTES} bytes")
     return texts

@@ -4,6 +4,7 @@
 |-------------|-----------------|------------------------|---------|-----------------------------------|
 | load        |                 | Release                | session | why it cannot run, or ''          |
 | infer       | session         | inputs of each request |         | outputs or InferRefusal, for each |
+| decode      |                 | Signature, inputs      |         | pixels or InferRefusal, for each  |
 | shadow      | active, standby | ShadowTrial            |         | ShadowResult                      |
 | load_blocks |                 | Release                | session | why they cannot run, or ''        |
 | advance     | session         | lists of PackedRows    |         | an Advance for each list          |
@@ -63,6 +64,7 @@ _BLOCKS: Final = "fog_learning.serving.inference.advancing"
 INFERENCE_OPS: Final = (
     Op(name="load", function=f"{_MODULE}:load", family="load", engine="onnx", flops=_flops, files=True),
     Op(name="infer", function=f"{_MODULE}:infer", family="infer", engine="onnx", flops=_flops),
+    Op(name="decode", function=f"{_MODULE}:decode", family="infer", engine="onnx", flops=_flops),
     Op(name="interrupt", function=f"{_MODULE}:interrupt", family="infer", engine="onnx", flops=_flops),
     Op(name="shadow", function=f"{_MODULE}:shadow", family="shadow", engine="onnx", flops=_flops),
     Op(name="load_blocks", function=f"{_BLOCKS}:load_blocks", family="load", engine="onnx", flops=_flops, files=True),

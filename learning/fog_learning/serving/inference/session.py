@@ -12,8 +12,10 @@ from numpy.typing import NDArray
 from fog_common.errors import OpError
 from fog_common.wire.serving import Release
 from fog_learning.data.served_columns import fits
+from fog_learning.data.tokens import TextTokenizer
 from fog_learning.serving.inference.arrays import holds_nan, tensor_array
-from fog_learning.serving.inference.checks import DTYPES, ITEM_BYTES
+from fog_learning.serving.inference.checks import DTYPES, ITEM_BYTES, is_media
+from fog_learning.serving.inference.media import media_rows
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferTensor
 
 Feed = dict[str, NDArray[Any]]
@@ -56,6 +58,10 @@ def scale_feed(release: Release) -> Feed:
 
 
 class ModelSession:
+    tokenizer: TextTokenizer | None = None
+    most_rows = 0
+    """Of one run so far."""
+
     def __init__(self, graph: Runnable, release: Release, max_batch: int) -> None:
         """Runs the self-test. max_batch: most rows of one run. OpError, or an error of the runtime, if the version cannot run."""
         self.signature = signature = release.export.signature
@@ -68,6 +74,16 @@ class ModelSession:
             raise OpError("the model scales its inputs by each node's own numbers, and has none for this node")
         self._scale = scale_feed(release)
         self._self_test()
+
+    def feed(self, inputs: Sequence[InferTensor], options: Terminable | None = None) -> Feed:
+        """Of a request that was checked. DataError for an image or a text that cannot be read."""
+        if not is_media(inputs, self.signature):
+            return feed_of(inputs)
+        return {self.signature.inputs[0].name: media_rows(inputs[0], self.signature, self.tokenizer, lambda: bool(options and options.terminate))}
+
+    def limit(self, rows: int) -> None:
+        """Set the most rows of one run."""
+        self._max_batch = rows
 
     def begin(self, batch: int) -> Terminable:
         """Options for the runs of the batch with this number."""
@@ -88,6 +104,7 @@ class ModelSession:
         parts, size = [], 0
         for piece in self._pieces(feed):
             parts.append(outputs := self._graph.run(self._names, piece | self._scale, options))
+            self.most_rows = max(self.most_rows, _rows(piece) if self.signature.batches else 1)
             for spec, output in zip(self.signature.outputs, outputs, strict=True):
                 shape = (_rows(piece), *spec.shape[1:]) if self.signature.batches else spec.shape
                 if output.dtype != DTYPES[spec.datatype] or (output.shape != shape and not fits(output.shape, shape)):

@@ -12,7 +12,7 @@ from torch import Tensor
 from fog_learning.data.streams import stream
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.device import Device
-from fog_learning.training.backends.row_sources import Index, RowSource
+from fog_learning.training.backends.row_sources import Examples, Index, RowSource, Takeable
 from fog_learning.training.backends.sets import NodeRows
 
 ALL: Final = -1
@@ -26,6 +26,7 @@ class Batches:
 
     def __init__(self, job: JobFile, device: Device, rows: NodeRows) -> None:
         self._job, self._device, self._rows = job, device, rows
+        self._augments = bool(job.data.image and job.data.image.augment)
         self._random = stream("batches")
         self._orders: dict[tuple[int, int, str], dict[int, Index]] = {}
         """(slot, its rows, lane) -> pass -> order of its rows, for the newest pass and the one before."""
@@ -37,11 +38,14 @@ class Batches:
         min(batch_size, rows), and every row comes once per pass. A batch of all rows is not shuffled. Each `lane` has orders of its own.
         """
         rows = (source or self._rows).train(slot)
-        return rows.take(torch.from_numpy(self._chosen(slot, step, len(rows), lane)))
+        return self._take(rows, self._chosen(slot, step, len(rows), lane), slot, step, lane)
 
     def over(self, slot: int, steps: range, row_values: int, source: RowSource | None = None, lane: str = "") -> Iterator[tuple[Tensor, Tensor]]:
         """The batches of `at` for these steps; small ones are taken together. row_values: input values of one row."""
         rows = (source or self._rows).train(slot)
+        if self._augments:
+            yield from (self.at(slot, step, source, lane) for step in steps)
+            return
         count, many = len(rows), max(1, TOGETHER // (self._job.train.batch_size * row_values))
         if steps and count <= self._job.train.batch_size:
             x, y = self.at(slot, steps[0], source)
@@ -63,7 +67,7 @@ class Batches:
         """
         known = (self._rows.ids(slot) if ids is None else ids).cpu().numpy()
         index, there = self._rows.find(slot, known[self.shared_places(step, len(known))])
-        x, y = self._rows.train(slot).take(torch.from_numpy(index))
+        x, y = self._take(self._rows.train(slot), index, slot, step)
         mask = torch.from_numpy(there).to(self._device.place)
         if len(x) == len(mask):
             return x, y, mask
@@ -79,6 +83,12 @@ class Batches:
     def shared_places(self, step: int, count: int) -> Index:
         """Places of the batch that all slots have at `step` in the list of the job's `count` ids."""
         return self._chosen(ALL, step, count)
+
+    def _take(self, rows: Takeable, index: Index, slot: int, step: int, lane: str = "") -> tuple[Tensor, Tensor]:
+        if not (self._augments and isinstance(rows, Examples)):
+            return rows.take(torch.from_numpy(index))
+        seeds = stream("augment" + lane, self._job.seed, slot, step, reuse=self._random).randint(2**31, size=len(index))
+        return rows.take(torch.from_numpy(index), seeds)
 
     def _chosen(self, slot: int, step: int, count: int, lane: str = "") -> Index:
         """Rows of the batch at `step`, out of so many."""

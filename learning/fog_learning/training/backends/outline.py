@@ -55,7 +55,9 @@ def whole_dataset(job: JobFile, read: ReadDataset, paths: Mapping[str, str], env
         windows=data.windows.windowing if data.windows else None,
         missing="refuse" if data.missing in (UNSET, "refuse") else "drop" if data.missing == "drop" else "keep",
         kinds=tuple((data.kinds or {}).items()),
-        image=data.image or ImageSection(),
+        image=(data.name == job.data.name and data.image) or ImageSection(),
+        input_shape=() if data.views else tuple(job.model.get("input_shape") or ()),
+        reading="whole" if data.arrive is not None and data.arrive.rate == "live" else "lazy",  # such files are rewritten during the job
     )
     dataset = read(data.name, paths, env, columns)
     return dataset if data.local else dataset.numbered()

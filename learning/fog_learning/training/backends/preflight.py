@@ -28,6 +28,7 @@ from fog_learning.core.torch_weights import NAMES
 from fog_learning.data import DataError, Dataset, NoData
 from fog_learning.data.columns import UNSCALED, too_many_words
 from fog_learning.data.label_warnings import likely_mistakes
+from fog_learning.data.lazy import blocks
 from fog_learning.data.public import public_digest
 from fog_learning.job.sections import Data, GivenScale, JobFile
 from fog_learning.job.views import unequal
@@ -71,7 +72,7 @@ def step_on_rows(backend: TensorBackend, slot: int) -> str:
     x, _ = small.batches.at(slot, 0)
     own = backend.models.built().to(backend.device).eval() if spec.factory else None
     rows = backend.rows.train(slot).x
-    if own is not None and takes_whole(own) and rows.is_floating_point() and bool(rows.frac().any()):
+    if own is not None and takes_whole(own) and any(block.dtype.kind == "f" and (block % 1).any() for block in blocks(rows)):
         return f"model {spec.name} takes whole numbers only, such as token ids, but this node's data has other values"
     try:
         for op in method_of(backend.job).ops:

@@ -17,7 +17,7 @@ import torch
 from blake3 import blake3
 
 from fog_learning.data import Dataset
-from fog_learning.data.lazy import LazyRows
+from fog_learning.data.lazy import LazyRows, lazy_rows
 from fog_learning.job.pretrained import Pretrained
 from fog_learning.models.pretrained.network import Backbone, load_backbone
 from fog_learning.training.backends.device import Device
@@ -67,11 +67,8 @@ class FeatureExtractor:
     def dataset(self, read: ReadDataset, *arguments: Any) -> Dataset:
         """Read a set, with features in place of its pixels or token ids. ConfigError if the base cannot run here."""
         _, raw = self._backbone, read(*arguments)
-        parts: dict[str, Any] = {
-            key: LazyRows(_FeatureReader(x := getattr(raw, key), self._section.pinned.width, self), np.arange(len(x)))
-            for key in ("train_x", "test_x")
-        }
-        return replace(raw, **parts)
+        train, test = (lazy_rows(_FeatureReader(x, self._section.pinned.width, self), len(x)) for x in (raw.train_x, raw.test_x))
+        return replace(raw, train_x=train, test_x=test)
 
     def compute(self, example: Array) -> Array:
         """One at a time: the last bits of a batch depend on its size, and a resumed job must get the same ones."""

@@ -7,11 +7,12 @@ from dataclasses import replace
 from typing import Any
 
 import numpy as np
+from msgspec.structs import replace as replace_keys
 
 from fog_common.wire.media import ImageInput, TextInput
 from fog_learning.data import Columns, DataError, Dataset
 from fog_learning.data.choice import listed
-from fog_learning.data.lazy import LazyRows
+from fog_learning.data.lazy import lazy_rows
 from fog_learning.data.pixels import fitted
 from fog_learning.data.scaling import AS_STORED
 from fog_learning.data.tables import kinds_note
@@ -30,7 +31,11 @@ def reader_for(section: Pretrained | None, files: Mapping[str, str], read: ReadD
 
     def wrapped(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: Columns) -> Dataset:
         if (image := section.pinned.image) is not None:
-            dataset = _as_pixels(read(name, paths, env, replace(columns, image_input=image)), image, section.source)
+            dataset = _as_pixels(
+                read(name, paths, env, replace(columns, image=replace_keys(columns.image, size=None, fit=None), image_input=image)),
+                image,
+                section.source,
+            )
         else:
             tokenizer = TextTokenizer(read_description(find_base(section, files), section.source).tokenizer, section.max_tokens)
             named = replace(columns, kinds=((columns.features[0], "word"),)) if columns.features else columns
@@ -49,7 +54,7 @@ def _as_pixels(dataset: Dataset, image: ImageInput, source: str) -> Dataset:
             f"{source} takes images, but data set {dataset.name} has examples of shape {shape} in {dtype}; give a folder of images for each "
             "class, or an array of images in uint8"
         )
-    parts: dict[str, Any] = {key: LazyRows(_Resized(x := getattr(dataset, key), image), np.arange(len(x))) for key in ("train_x", "test_x")}
+    parts = {key: lazy_rows(_Resized(x := getattr(dataset, key), image), len(x)) for key in ("train_x", "test_x")}
     return replace(dataset, image=image, **parts)
 
 

@@ -17,6 +17,7 @@ from fog_common.wire.inputs import ExampleSet, InputColumn, Inputs, Scale
 from fog_learning.data import DataError, Dataset, partition
 from fog_learning.data.by_time import slot_by_time
 from fog_learning.data.encoding import encoded_rows, trial_rows
+from fog_learning.data.lazy import LazyRows, blocks, by_index
 from fog_learning.data.moments import examples_of
 from fog_learning.data.scaling import inputs_of, own_scale
 from fog_learning.data.streams import stream
@@ -33,9 +34,9 @@ HOST: Final = torch.device("cpu")
 
 @dataclass(slots=True)
 class Examples:
-    """Rows in host memory, as stored. A batch is scaled and moved when it is taken, so that neither the device nor the job's dtype needs a copy of all."""
+    """Rows as stored, in memory or not. A batch is scaled and moved when it is taken, so that neither the device nor the job's dtype needs a copy of all."""
 
-    x: Tensor
+    x: Tensor | LazyRows
     y: Tensor
     shift: Tensor
     """With divide: scale of the inputs, in the dtype in which they are scaled (see `exact`): of all rows, or (rows, …) of each."""
@@ -52,24 +53,32 @@ class Examples:
     def __len__(self) -> int:
         return len(self.y)
 
-    def take(self, index: Any) -> tuple[Tensor, Tensor]:
+    def stored(self, index: Any, seeds: Index | None = None) -> Tensor:
+        """x of these rows. index: a slice, or int64 in host memory. seeds: as of RowReader."""
+        if not isinstance(self.x, LazyRows):
+            return self.x[index]
+        return torch.from_numpy(self.x[index.numpy() if isinstance(index, Tensor) else index].read(seeds))
+
+    def take(self, index: Any, seeds: Index | None = None) -> tuple[Tensor, Tensor]:
         """A batch: `scaled`, on the device."""
-        x, y = self.scaled(index)
+        x, y = self.scaled(index, seeds)
         return (x, y) if self.device == HOST else (x.to(self.device), y.to(self.device))
 
-    def scaled(self, index: Any) -> tuple[Tensor, Tensor]:
+    def scaled(self, index: Any, seeds: Index | None = None) -> tuple[Tensor, Tensor]:
         """(x, y) of these rows, in host memory: x (B, *input_shape) in the job's dtype, y (B,) int64, or scaled targets in the job's dtype."""
-        stored, y = self.x[index], self.y[index]
+        stored, y = self.stored(index, seeds), self.y[index]
         x = stored.to(self.shift.dtype)
-        shift, divide = (each[index] if each.dim() == self.x.dim() else each for each in (self.shift, self.divide))
+        shift, divide = (each[index] if each.dim() == self.x.ndim else each for each in (self.shift, self.divide))
         x = (x.sub if x is stored else x.sub_)(shift)  # without a conversion x may be a view: the rows themselves must stay as they are
         x = x.div_(divide).to(self.dtype)
         return x, y if self.targets is None else y.to(torch.float64).sub(self.targets[0]).div_(self.targets[1]).to(self.dtype)
 
     def rounded(self) -> tuple[list[int], list[int]]:
         """(channels or columns whose different values are all the same once they are scaled and in the job's dtype, those beyond its range)."""
-        values = self.x.reshape(len(self.x), self.x.shape[1], -1)
-        ends = torch.stack([values.amin((0, 2)), values.amax((0, 2))])
+        ends = self.stored(slice(1)).reshape(self.x.shape[1], -1)[:, 0].expand(2, -1)
+        for block in map(torch.from_numpy, blocks(self.x)) if isinstance(self.x, LazyRows) else [self.x]:
+            values = block.reshape(len(block), block.shape[1], -1)
+            ends = torch.stack([ends[0].minimum(values.amin((0, 2))), ends[1].maximum(values.amax((0, 2)))])
         low, high = ends.to(self.shift.dtype).sub(self.shift.flatten()).div(self.divide.flatten()).to(self.dtype)
         same, beyond = (low == high) & (ends[0] != ends[1]), ~(low.isfinite() & high.isfinite())
         return (same & ~beyond).nonzero().flatten().tolist(), beyond.nonzero().flatten().tolist()
@@ -250,6 +259,8 @@ class FileRows:
         for slot in sorted(slots):
             train, held = self._split(slot, dataset)
             x, y = self._seen(slot, dataset.train_x, dataset.ids) if data.views else dataset.train_x, dataset.train_y
+            if not (dataset.columns or data.views) and (data.local or len(slots) == self._roster_size):  # otherwise a copy lets the rest go
+                x = by_index(x)
             parts = ((x, y), (tests[slot], dataset.test_y)) if shared else ((x[train], y[train]), (x[held], y[held]))
             for part, rows in zip(("train", "held"), parts, strict=True):
                 if len(rows[1]) or data.views:
@@ -325,7 +336,7 @@ class FileRows:
         raw = x if self._columns and self._told is None else None
         if self._columns:
             x = trial_rows(self._columns, x) if self._told is None else encoded_rows(self._told.columns or (), self._columns, x, x.dtype)
-        inputs, targets = (torch.from_numpy(part if part.flags.writeable else part.copy()) for part in (x, y))
+        inputs, targets = x if isinstance(x, LazyRows) else _tensor(x), _tensor(y)
         examples = self._scaled(inputs, targets, slot)
         examples.raw = raw
         return examples
@@ -334,15 +345,16 @@ class FileRows:
         """Whether the rows here have the kinds of columns that the job expects, as far as it has told them."""
         return self._told is None or [each.kind for each in self._told.columns or ()] == [each.kind for each in self._columns]
 
-    def _scaled(self, x: Tensor, y: Tensor, slot: int) -> Examples:
+    def _scaled(self, x: Tensor | LazyRows, y: Tensor, slot: int) -> Examples:
         """slot: whose view the rows are; -1: all views, one after another."""
-        kind = (x.dtype, x.dim(), y.dtype, y.dim())
+        dtype = _tensor(np.empty(0, x.dtype)).dtype if isinstance(x, LazyRows) else x.dtype
+        kind = (dtype, x.ndim, y.dtype, y.dim())
         if (known := self._scales.get(kind)) is not None:
             return Examples(x, y, known[0], known[1], self._device.dtype, known[2], self._device.place)
         told, job, data = self._told or inputs_of(self._job.data, [replace(self.examples(), columns=UNSET)]), self._device, self._job.data
         scale = Scale(told.shift, told.divide) if told.shift else own_scale(self.examples())
         views = list(data.seen.values()) if slot < 0 and data.views else [data.view(slot)]
-        shift, divide = (_columns([view.of(values) for view in views], x, exact(x.dtype, job.dtype)) for values in (scale.shift, scale.divide))
+        shift, divide = (_columns([view.of(values) for view in views], x, exact(dtype, job.dtype)) for values in (scale.shift, scale.divide))
         of_targets = (told.target_shift, told.target_divide) if told.target_shift else ((0.0,), (1.0,))
         targets = (_column(of_targets[0], y, torch.float64), _column(of_targets[1], y, torch.float64)) if y.is_floating_point() else None
         if not data.views:
@@ -350,13 +362,17 @@ class FileRows:
         return Examples(x, y, shift, divide, job.dtype, targets, job.place)
 
 
-def _columns(views: Sequence[Sequence[float]], rows: Tensor, dtype: torch.dtype) -> Tensor:
+def _tensor(x: Index) -> Tensor:
+    return torch.from_numpy(x if x.flags.writeable else x.copy())
+
+
+def _columns(views: Sequence[Sequence[float]], rows: Tensor | LazyRows, dtype: torch.dtype) -> Tensor:
     """As _column, for rows in several views one after another: one for all rows if the views agree, otherwise one per row."""
     if all(values == views[0] for values in views):
         return _column(views[0], rows, dtype)
     return torch.stack([_column(values, rows, dtype) for values in views]).repeat_interleave(len(rows) // len(views), 0)
 
 
-def _column(values: Sequence[float], rows: Tensor, dtype: torch.dtype) -> Tensor:
+def _column(values: Sequence[float], rows: Tensor | LazyRows, dtype: torch.dtype) -> Tensor:
     """One value per channel or feature, in the shape in which it meets `rows`."""
-    return torch.tensor(values, dtype=dtype).reshape(-1, *(1,) * (rows.dim() - 2))
+    return torch.tensor(values, dtype=dtype).reshape(-1, *(1,) * (rows.ndim - 2))

@@ -65,7 +65,11 @@ def receive_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], numb
     kept, discarded = int((ways == 0).sum()), int((ways == len(receivers) + 1).sum())
     sent = {f"rows{name.removeprefix('to')}": len(value["y"]) for name, value in outputs.items() if name != "kept"}
     counts = {"arrived": len(row), "kept": kept, "discarded": discarded, **sent}
-    return outputs, {**{name: float(count) for name, count in counts.items()}, "row_bytes": rows.x[:1].nbytes + 1.0, "known": float(len(rows))}
+    return outputs, {
+        **{name: float(count) for name, count in counts.items()},
+        "row_bytes": rows.stored(slice(1)).nbytes + 1.0,
+        "known": float(len(rows)),
+    }
 
 
 def _shared_out(rows: int, fractions: list[float]) -> np.ndarray[Any, Any]:

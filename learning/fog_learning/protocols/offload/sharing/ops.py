@@ -30,7 +30,7 @@ def sample_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], numbe
     slot = backend.slot_of(task, numbers)
     rows = backend.rows.train(slot)
     order = stream("shared rows", backend.job.seed, slot).permutation(len(rows))
-    wanted = min(ceil(_shared(backend).part * len(rows) - 1e-9), _most(backend, rows.x))
+    wanted = min(ceil(_shared(backend).part * len(rows) - 1e-9), _most(backend, rows.stored(slice(1))))
     counts = torch.zeros(backend.models.spec.classes, dtype=torch.int64)
     if not rows.y.is_floating_point():  # one row of each class in turn
         counts = rows.y.bincount(minlength=len(counts))

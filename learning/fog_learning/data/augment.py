@@ -1,0 +1,34 @@
+"""Random changes to a training image, which are a function of one seed."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from random import Random
+from typing import Any, Final
+
+import numpy as np
+
+Array = np.ndarray[Any, Any]
+LEAST_SIDE: Final = 0.7
+JITTER: Final = 0.2
+
+
+def augmented(pixels: Array, kinds: Collection[str], seed: int) -> Array:
+    """pixels: (channels, height, width), whose shape and dtype the result has. kinds: as in `data.image.augment`."""
+    from PIL import Image
+
+    draw, x = Random(seed).random, pixels.astype(np.float32)
+    if "flip" in kinds and draw() < 0.5:
+        x = x[..., ::-1]
+    if "crop" in kinds:
+        (height, width), spare = x.shape[1:], (1 - LEAST_SIDE) * draw()
+        left, top = spare * draw(), spare * draw()
+        box = (left * width, top * height, (1 - spare + left) * width, (1 - spare + top) * height)
+        x = np.stack([np.asarray(Image.fromarray(channel).resize((width, height), Image.Resampling.BILINEAR, box)) for channel in x])
+    if "color" in kinds:
+        brightness, contrast, saturation = (1 + JITTER * (2 * draw() - 1) for _ in range(3))
+        grey, mean = x.mean(0), x.mean()
+        x = brightness * (mean + contrast * (grey + saturation * (x - grey) - mean))
+    if pixels.dtype == np.uint8:
+        x = x.round().clip(0, 255)
+    return x.astype(pixels.dtype)

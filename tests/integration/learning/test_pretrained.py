@@ -1,0 +1,202 @@
+"""Pretrained models from their source to a loaded result, with tiny checkpoints."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from safetensors.numpy import load_file
+
+import foglearn
+from fog_common.errors import ConfigError, FogError
+from fog_learning.core.job_reader import job_from, load_job
+from fog_learning.data.pixels import fitted
+from fog_learning.job.pretrained import pretrained_of
+from fog_learning.models.pretrained import network
+from fog_learning.training.backends.torch import TorchBackend
+from foglearn.pretrained import with_base
+from support.example_projects import fogctl
+from support.pretrained import checkpoint, write_photos, write_texts
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("pretrained")
+    for kind in ("vit", "resnet", "bert"):
+        checkpoint(folder / kind, kind)
+    write_photos(folder / "photos")
+    write_texts(folder / "texts")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("FOGLEARN_DATA", str(folder))
+        yield folder
+
+
+def job(source, train="head", data=None, **sections):
+    return {
+        "name": "tuned",
+        "method": {"name": "fedavg", "local_steps": 8},
+        "model": {"name": "pretrained", "source": str(source), "train": train},
+        "data": {"name": "texts" if str(source).endswith("bert") else "photos", **(data or {})},
+        "train": {"rounds": 4, "batch_size": 8, "optimizer": "adam", "lr": 0.03 if train == "head" else 0.01},
+    } | sections
+
+
+@pytest.mark.parametrize("train", ["head", "lora", "all"])
+@pytest.mark.parametrize("kind", ["vit", "resnet", "bert"])
+def test_the_result_holds_only_what_was_trained_and_answers_raw_inputs(home, tmp_path, capsys, kind, train):
+    run = foglearn.simulate(job(home / kind, train), nodes=2)
+    file = run.result().save(tmp_path)
+    others = {"lora" if "lora_" in name else "base" for name in load_file(file) if not name.startswith("head.")}
+    assert others == {"head": set(), "lora": {"lora"}, "all": {"base"}}[train] and str(home).encode() not in file.read_bytes()
+    assert run.metrics["accuracy"] > 0.8
+    assert fogctl(capsys, "predict", file, home / ("texts/reports.csv" if kind == "bert" else "photos"))["accuracy"] > 0.8
+
+
+@pytest.mark.parametrize("kind", ["vit", "resnet"])
+def test_the_features_are_those_of_transformers_with_its_own_preprocessing(home, kind):
+    from transformers import AutoImageProcessor, AutoModel
+
+    section, image = pretrained_of(with_base(job(home / kind))["model"]), Image.open(home / "photos/red/red-1.jpg")
+    output = AutoModel.from_pretrained(home / kind)(**AutoImageProcessor.from_pretrained(home / kind, backend="pil")(image, return_tensors="pt"))
+    expected = output.last_hidden_state[:, 0] if kind == "vit" else output.pooler_output.flatten(1)
+    ours = network.load_backbone(section, {})(torch.tensor(fitted(image, section.base.image)[None]))
+    assert torch.allclose(ours, expected * network.FEATURE_NORM / expected.norm(), atol=1e-3)
+
+
+@pytest.mark.parametrize(("augment", "computed"), [([], [24, 0, 0]), (["flip", "crop"], [24, 24, 24])])
+def test_features_are_computed_once_even_across_a_restart_unless_images_are_augmented(home, tmp_path, monkeypatch, augment, computed):
+    from fog_learning.training.backends.pretrained_features import FeatureExtractor
+
+    file, calls, compute = job_from(with_base(job(home / "vit", data={"image": {"augment": augment}}))), [], FeatureExtractor.compute
+    monkeypatch.setattr(FeatureExtractor, "compute", lambda *given: calls.append(1) or compute(*given))
+    first, restarted = (TorchBackend(file, {"t": 0}, 1, feature_cache=tmp_path / "cache") for _ in range(2))
+    counts, results = [], []
+    for backend, number in ((first, 1), (first, 2), (restarted, 2)):
+        calls.clear()
+        results.append(backend.run("train", "t", {"weights": backend.models.first_weights()}, {"round": number, "steps": 3})[0]["weights"])
+        counts.append(len(calls))
+    assert counts == computed and torch.equal(results[1]["head.linear.weight"], results[2]["head.linear.weight"])
+
+
+def test_a_damaged_cache_of_features_stops_nothing(home, tmp_path):
+    (tmp_path / "cache").write_text("not a database" * 100)
+    assert TorchBackend(job_from(with_base(job(home / "vit"))), {"t": 0}, 1, feature_cache=tmp_path / "cache").preflight() == []
+
+
+@pytest.mark.parametrize("method", ["fog", "gossip", "ditto", "centralized"])
+def test_other_methods_train_the_head(home, method):
+    more = {"ditto": {"evaluation": {"where": "federated"}}, "centralized": {"privacy": {"share_samples": True}}}.get(method, {})
+    assert foglearn.simulate(job(home / "vit", method={"name": method}, **more), nodes=3).metrics["accuracy"] > 0.8
+
+
+def test_an_array_of_images_is_resized_too(home):
+    (home / "array").mkdir()
+    np.savez(home / "array/a.npz", x=np.repeat([20, 230] * 10, 36).reshape(20, 6, 6).astype(np.uint8), y=[0, 1] * 10)
+    assert foglearn.simulate(job(home / "resnet", data={"name": "array", "image": {"size": 16}}), nodes=2).metrics["accuracy"] == 1
+
+
+def test_shards_give_the_same_base_and_a_folder_is_relative_to_the_job_file(home, tmp_path):
+    checkpoint(tmp_path / "mine", "vit", max_shard_size="10KB")
+    (tmp_path / "job.yaml").write_text(json.dumps(job("mine")))
+    assert len(list(tmp_path.glob("mine/*.safetensors"))) > 1
+    assert with_base({"model": load_job(tmp_path / "job.yaml").model})["model"]["base"] == with_base(job(home / "vit"))["model"]["base"]
+
+
+def test_a_result_without_its_base_says_how_to_get_it(home, tmp_path, monkeypatch):
+    result = foglearn.simulate(job(home / "vit"), nodes=2).result()
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    with pytest.raises(ConfigError, match="base vit is not on this machine"):
+        result.load()
+    with pytest.raises(ConfigError, match="is not the base vit"):
+        result.load(weights={"vit": home / "resnet/model.safetensors"})
+
+
+@pytest.mark.parametrize(
+    ("kind", "changes", "sentence"),
+    [
+        ("vit", {"data.name": "texts"}, "takes images, but data set texts"),
+        ("bert", {"data.name": "photos"}, "takes text, but data set photos"),
+        ("vit", {"data.image.size": 48}, "remove data.image.size"),
+        ("bert", {"model.max_tokens": 500}, "lower model.max_tokens"),
+        ("vit", {"model.lora_rank": 4}, "only `train: lora`"),
+        ("vit", {"model.train": "top"}, "model.train"),
+        ("vit", {"method": {"name": "fcddt"}}, "cuts its model"),
+        ("absent", {}, "is not a folder"),
+    ],
+)
+def test_a_job_that_cannot_work_is_told_why(home, kind, changes, sentence):
+    with pytest.raises(FogError, match=sentence):
+        foglearn.simulate(job(home / kind), nodes=2, changes=changes)
+
+
+def configured(folder, **keys):
+    (folder / "config.json").write_text(json.dumps(json.loads((folder / "config.json").read_text()) | keys))
+
+
+@pytest.mark.parametrize(
+    ("spoil", "sentence"),
+    [
+        (lambda folder: (folder / "model.safetensors").rename(folder / "pytorch_model.bin"), "only as a pickle"),
+        (lambda folder: (folder / "model.safetensors").write_bytes(b"version 1"), "cannot be used: SafetensorError"),
+        (lambda folder: (folder / "preprocessor_config.json").unlink(), "no preprocessor_config.json"),
+        (lambda folder: configured(folder, auto_map={"AutoModel": "mine.Model"}), "code of its own"),
+        (lambda folder: configured(folder, model_type="whisper"), "no image or text encoder"),
+        (lambda folder: configured(folder, num_hidden_layers=2), "its weights lack"),
+    ],
+)
+def test_a_checkpoint_that_cannot_be_used_gets_its_own_sentence(home, tmp_path, spoil, sentence):
+    spoil(folder := shutil.copytree(home / "vit", tmp_path / "vit"))
+    with pytest.raises(ConfigError, match=sentence):
+        with_base(job(folder))
+
+
+def test_a_configuration_cannot_name_a_kernel():
+    keys = dict.fromkeys(("attn_implementation", "_attn_implementation_internal"), "some/kernel")
+    assert network.safe_config({"model_type": "vit", **keys})._attn_implementation is None
+
+
+def test_the_hub_is_asked_once_and_never_for_a_pickle(home, tmp_path, monkeypatch):
+    from huggingface_hub import constants
+
+    shutil.copytree(home / "vit", tmp_path / "good")
+    (shutil.copytree(home / "vit", tmp_path / "old") / "model.safetensors").rename(tmp_path / "old/pytorch_model.bin")
+    fetched = []
+
+    class Hub(BaseHTTPRequestHandler):
+        def do_HEAD(self):
+            parts = self.path.split("/")
+            file = tmp_path / parts[2] / parts[-1]
+            content = file.read_bytes() if file.is_file() else b""
+            self.send_response(200 if content else 404)
+            error = {} if content else {"X-Error-Code": "EntryNotFound" if file.parent.is_dir() else "RepoNotFound"}
+            for item in {"X-Repo-Commit": "a" * 40, "ETag": f'"{len(content):040x}"', "Content-Length": len(content), **error}.items():
+                self.send_header(*item)
+            self.end_headers()
+            return content
+
+        def do_GET(self):
+            fetched.append(self.path)
+            self.wfile.write(self.do_HEAD())
+
+    with HTTPServer(("127.0.0.1", 0), Hub) as server:
+        url = f"http://127.0.0.1:{server.server_port}"
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        template = constants.HUGGINGFACE_CO_URL_TEMPLATE.replace(constants.ENDPOINT, url)
+        for name, value in {"ENDPOINT": url, "HUGGINGFACE_CO_URL_TEMPLATE": template, "HF_HUB_CACHE": str(tmp_path / "hub")}.items():
+            monkeypatch.setattr(constants, name, value)
+        monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        pinned = with_base(job("plant/good"))
+        for name, sentence in (("plant/old", "only as a pickle"), ("plant/typo", "the hub has no model plant/typo")):
+            with pytest.raises(ConfigError, match=sentence):
+                with_base(job(name))
+        server.shutdown()
+    assert with_base(job("plant/good")) == pinned and not any(path.endswith(".bin") for path in fetched)
+    with pytest.raises(FogError, match=f"the hub at {url} cannot be reached"):
+        with_base(job("plant/other"))
