@@ -48,7 +48,7 @@ help:
 	@echo "make test-tutorials  type the commands of the tutorials against the demo's fleet"
 	@echo "make test-flower  install Flower into build/flower, and run its clients as Learners"
 	@echo "make test-openvino  install ONNX Runtime's OpenVINO build into build/openvino, and serve through it"
-	@echo "make test-models  install transformers and peft, and run the tests that download a pretrained model (DistilBERT, 268 MB)"
+	@echo "make test-models  the tests that download pretrained models (DINOv2, ResNet-50 and DistilBERT, 460 MB)"
 	@echo "make test-floors  install the oldest versions that pyproject.toml allows into build/floors; train, serve and export with them"
 	@echo "make digests BASE=COMMIT  run small seeded jobs of every method with this tree and that commit, and compare the weights"
 	@echo "make screens record the screens of fogctl anew in tests/golden/screens, after a change of what it prints"
@@ -122,7 +122,6 @@ test-openvino: $(READY) build/openvino/.ready
 	ORT_DISABLE_TELEMETRY=1 PYTHONPATH=$(CURDIR)/build/openvino $(BIN)/python -m pytest --tier chaos tests/openvino $(ARGS)
 
 test-models: $(READY)
-	$(BIN)/python -m pip install --quiet -c constraints.txt $(PIP_ARGS) -e '.[models]'
 	HF_HUB_DISABLE_TELEMETRY=1 $(BIN)/python -m pytest --tier chaos tests/models $(ARGS)
 
 test-floors:

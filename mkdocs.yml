@@ -47,11 +47,14 @@ nav:
       - tutorials/first-job.md
       - tutorials/own-code.md
       - tutorials/serve-a-model.md
+      - tutorials/photos.md
       - tutorials/real-machines.md
   - How-to guides:
       - Train:
           - how-to/train.md
           - how-to/data.md
+          - how-to/images.md
+          - how-to/pretrained.md
           - how-to/tables.md
           - how-to/columns.md
           - how-to/time-series.md
@@ -120,6 +123,7 @@ nav:
           - results/scale.md
           - results/fault-tolerance.md
           - results/serving.md
+          - results/photos.md
           - results/split-inference-costs.md
           - results/placement-accuracy.md
           - results/time-series.md

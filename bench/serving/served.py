@@ -62,9 +62,9 @@ def memory_mb(pid: int) -> dict[str, float]:
     return {"value": int(kib["VmHWM"]) * 1024 / 1e6, "libraries": int(kib["RssFile"]) * 1024 / 1e6}
 
 
-def result_of(zoo_name: str) -> bytes:
-    card = ModelCard(job="bench", model={"name": zoo_name}, outputs=10, inputs=Inputs(SHAPE, (0.0,), (255.0,), classes=tuple("0123456789")))
-    weights = first_weights(resolve_model(card.model, SHAPE, card.outputs), seed=0)
+def result_of(zoo_name: str, shape: tuple[int, ...] = SHAPE) -> bytes:
+    card = ModelCard(job="bench", model={"name": zoo_name}, outputs=10, inputs=Inputs(shape, (0.0,), (255.0,), classes=tuple("0123456789")))
+    weights = first_weights(resolve_model(card.model, shape, card.outputs), seed=0)
     return bytes(Arrays({name: array.astype(np.float32) for name, array in weights.items()}).encode({CARD: msgspec.json.encode(card).decode()}))
 
 

@@ -11,19 +11,7 @@ import pytest
 
 import foglearn
 from support.example_projects import fogctl, operated_fleet
-from support.pretrained import checkpoint, posted, write_photos, write_texts
-
-
-def trained(folder, capsys, name, model, data):
-    job = {"name": name, "method": {"name": "fedavg"}, "model": model, "data": data, "train": {"rounds": 3}, "evaluation": {"where": "federated"}}
-    (folder / "job.yaml").write_text(json.dumps(job))
-    assert fogctl(capsys, "submit", folder / "job.yaml", "--wait")["metrics"]["accuracy"] > 0.7
-    return foglearn.load(fogctl(capsys, "job", "result", name, "--out", folder)["weights"])
-
-
-def served(capsys, name, *options):
-    nodes = fogctl(capsys, "serve", name, "--on", "node=agent-1", *options)["serving"]["nodes"]
-    return f"{next(each['url'] for each in nodes if each['url'])}/v2/models/{name}/infer"
+from support.pretrained import checkpoint, posted, served, trained, write_photos, write_texts
 
 
 def check_photos(url, model, photo):

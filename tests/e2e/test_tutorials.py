@@ -3,82 +3,14 @@
 from __future__ import annotations
 
 import json
-import re
-import shlex
-import shutil
-import signal
-import subprocess
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-import foglearn
-from support.broker import needs
-from support.commands import PATIENCE_S, Commands
-from support.pages import DOCS, Block, blocks
+from support.pages import DOCS, blocks
 from support.paths import ROOT
+from support.tutorials import DEMO, Reader, reader
 
-DEMO = "make demo ARGS=--stay"
-
-
-class Reader:
-    """Does what the blocks of a page say, with the demo's values in place of PORT, FILE and URL. `printed` has each command's output."""
-
-    def __init__(self, commands: Commands) -> None:
-        self.commands, self.printed = commands, dict[str, str]()
-        self.demo: subprocess.Popen[str] | None = None
-        self._exports: dict[str, str] = {}
-
-    def follow(self, *read: Block) -> None:
-        for block in read:
-            if block.language == "sh":
-                for line in block.text.splitlines():
-                    self._type(line.partition("#")[0].strip())
-            elif block.language == "python":
-                printed = self.run(f"python -c {shlex.quote(block.text)}")
-                assert printed.splitlines() == re.findall(r"print\(.*\)  # (.*)", block.text)
-            elif block.title:
-                (self.commands.home / block.title).write_text(block.text)
-
-    def open_a_new_terminal(self) -> None:
-        for name in self._exports:
-            del self.commands.environment[name]
-
-    def _type(self, line: str) -> None:
-        if line == DEMO:
-            self.demo = self.commands.start("fogctl demo --stay", stdout=subprocess.PIPE)
-            while len(self._exports) < 2:
-                printed = self.demo.stdout.readline()
-                assert printed, "the demo has ended"
-                self._exports |= re.findall(r"export (\w+)=(.*)", printed)
-        elif name := re.match(r"export (\w+)=", line):
-            self.commands.environment[name[1]] = self._exports[name[1]]
-        elif line != ". .venv/bin/activate":
-            self.printed[line] = self.run(line.replace("URL", self.urls[0]) if "URL" in line else line)
-
-    def run(self, line: str) -> str:
-        ended = self.commands.run(line, patience_s=600)
-        assert ended.returncode == 0, f"{line}\n{ended.stdout}{ended.stderr}"
-        return ended.stdout
-
-    def output(self, beginning: str) -> str:
-        return next(printed for line, printed in self.printed.items() if line.startswith(beginning))
-
-    @property
-    def urls(self) -> list[str]:
-        return re.findall(r"agent-\d +answering +digits:1 +(\S+)", self.output("fogctl serve digits"))
-
-
-@pytest.fixture
-def reader(tmp_path: Path) -> Iterator[Reader]:
-    needs("curl", shutil.which("curl"))
-    foglearn.write_examples(tmp_path)
-    with Commands(tmp_path, {"no_proxy": "127.0.0.1"}) as commands:
-        yield (reader := Reader(commands))
-        reader.demo.send_signal(signal.SIGINT)
-        reader.demo.communicate(timeout=PATIENCE_S)
-        assert reader.demo.returncode == 0 and commands.left_after() == [] and not list((tmp_path / "tmp").glob("foglearn-demo-*"))
+__all__ = ["reader"]
 
 
 def assert_a_seven(answer: str) -> None:

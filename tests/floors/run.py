@@ -29,7 +29,7 @@ _EXCLUSION: Final = re.compile(r"[\w.-]+!=[\d.]+;.*")
 
 
 def floors(project: Mapping[str, Any]) -> dict[str, str]:
-    """Pin the dependencies and all extras but `dev` and `models`, which only the examples use, to their floors.
+    """Pin the dependencies and all extras but `dev` and `models`, whose floors are the tested releases, to their floors.
 
     Args:
         project: The table `project` of pyproject.toml.

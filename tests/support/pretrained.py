@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import csv
+import io
 import json
+import struct
+import zlib
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
@@ -11,6 +14,9 @@ from urllib.parse import urlsplit
 
 import numpy as np
 from PIL import Image
+
+import foglearn
+from support.example_projects import fogctl
 
 COLOURS = {"blue": (40, 60, 200), "green": (40, 190, 60), "red": (210, 50, 40)}
 SIZES = ((64, 48), (48, 64), (33, 33), (320, 240))
@@ -67,3 +73,32 @@ def posted(url: str, body: bytes, kind: str = "") -> tuple[int, dict]:
         connection.request("POST", urlsplit(url).path, body, {"Content-Type": kind})
         response = connection.getresponse()
         return response.status, json.load(response)
+
+
+def encoded(image: Image.Image, kind: str = "JPEG", **options) -> bytes:
+    image.save(file := io.BytesIO(), kind, **options)
+    return file.getvalue()
+
+
+def bad_images() -> dict[str, tuple[bytes, str]]:
+    """Name -> (content, the start of what is said of it)."""
+    small = encoded(Image.new("L", (1, 1)), "PNG")
+    header = b"IHDR" + struct.pack(">II", 9000, 9000) + small[24:29]
+    return {
+        "half.jpg": (encoded(Image.radial_gradient("L"))[:-900], "is truncated"),
+        "bomb.png": (small[:12] + header + struct.pack(">I", zlib.crc32(header)) + small[33:], "has 9000 x 9000 pixels"),
+        "phone.heic": (b"\0\0\0\x18ftypheic\0\0\0\0mif1heic", "is HEIC"),
+        "empty.jpg": (b"", "is empty"),
+    }
+
+
+def trained(folder, capsys, name, model, data):
+    job = {"name": name, "method": {"name": "fedavg"}, "model": model, "data": data, "train": {"rounds": 3}, "evaluation": {"where": "federated"}}
+    (folder / "job.yaml").write_text(json.dumps(job))
+    assert fogctl(capsys, "submit", folder / "job.yaml", "--wait")["metrics"]["accuracy"] > 0.7
+    return foglearn.load(fogctl(capsys, "job", "result", name, "--out", folder)["weights"])
+
+
+def served(capsys, name, *options):
+    nodes = fogctl(capsys, "serve", name, "--on", "node=agent-1", *options)["serving"]["nodes"]
+    return f"{next(each['url'] for each in nodes if each['url'])}/v2/models/{name}/infer"

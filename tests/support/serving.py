@@ -5,6 +5,8 @@ from __future__ import annotations
 import struct
 from typing import Any
 
+from msgspec import UNSET
+
 from fog_common.files.store import stored_file
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.serving import ServerShown, ServingShown
@@ -23,10 +25,14 @@ def serving_job(model: str = "m", name: str = "s", **sections: Any) -> dict[str,
     return {"name": name, "method": {"name": "serve"}, "model": {"registry": model}, **sections}
 
 
-def standin_version(content: bytes, name: str = "m", signature: Signature = SIGNATURE, memory_bytes: int = 0, **fields: Any) -> ModelVersion:
+def standin_version(
+    content: bytes, name: str = "m", signature: Signature = SIGNATURE, memory_bytes: int = 0, memory: Any = UNSET, **fields: Any
+) -> ModelVersion:
     """content: see fog_sim.standins.sessions."""
     file = stored_file(content)
-    return ModelVersion(name=name, source=file, format="onnx", exports={"float32": Export("float32", file, signature, memory_bytes)}, **fields)
+    return ModelVersion(
+        name=name, source=file, format="onnx", exports={"float32": Export("float32", file, signature, memory_bytes, memory=memory)}, **fields
+    )
 
 
 class ServingWorld(Operated):

@@ -68,7 +68,8 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
             "onnx" if setup.backend == "torch" else "standin_sessions", job, *slots, providers=setup.providers, memory_bytes=setup.memory_bytes
         )
     if method_of(job).gives_exports:
-        return open_backend("exports", job, *slots, **options | _learner_options(setup, job, desired))
+        options |= _learner_options(setup, job, desired)
+        return open_backend("exports", job, *slots, **options | {"weights": options["weights"] | bases})
     if job.learner is not UNSET and setup.backend == "torch":
         roles, options["on_unfit"] = roles_on(desired, setup.node), _end
         if not roles.isdisjoint(method_of(job).learner_roles(job)):
@@ -131,7 +132,7 @@ def with_providers(state: WorkerState, backend: Backend) -> WorkerState:
     if (providers := getattr(backend, "providers", None)) is None:
         return state
 
-    opened = getattr(backend, "opened", ())
+    opened = getattr(backend, "opened", [])
     memory = MeasuredMemory(opened[0], peak, getattr(backend, "most_rows", 0)) if len(opened) == 1 and (peak := _peak_bytes()) else UNSET
 
     def told(task: TaskState) -> TaskState:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 import time
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final, cast
 
 import typer
 
 from fog_common.errors import ConfigError, JobFailed, TimedOut
 from fog_common.wire.api.rollouts import SETTLED, RolloutPolicy, RolloutStatus
 from fog_common.wire.api.verbs import ReadRollout, StartRollout, SteerRollout
+from fog_common.wire.serving import Precision
 from fogctl.completion import job_names
 from fogctl.session import Session, command
 from fogctl.show.layout import wrapped
@@ -89,7 +90,7 @@ def rollout(
         status = client.ask(ReadRollout(job, name))
         if starts:
             if (serving := brief(client, status.job).serving) is not None:
-                ensure_export(client, model, serving.precision, session.out.note, at_most)
+                ensure_export(client, model, cast(Precision, serving.precision), session.out.note, at_most)
             status = client.ask(StartRollout(status.job, model, policy))
         elif changes:
             status = client.ask(SteerRollout(status.job, "promote" if promote else "abort" if abort else "rollback"))

@@ -106,12 +106,13 @@ class ImageRows:
         if size is None and len(sizes) > 1:
             size = DEFAULT_SIZE
             self._notes.append(f"{self._place}: the images have {len(sizes)} sizes, and become 224 x 224 unless the job or its model has another")
-        elif size is None and prod(size := min(sizes)) > PHOTO_PIXELS:
+        elif size is None and prod(min(sizes)) > PHOTO_PIXELS:
+            size = min(sizes)
             advice = f"{self._place}: the images have {size[1]} x {size[0]} pixels; set data.image.size to what the model needs, such as 224"
             if self._columns.reading != "headers" and (prod(size) > MOST_PIXELS or len(self._files) * channels * prod(size) > memory_bytes()):
                 raise Unclear(advice)
             self._notes.append(advice)
-        return ImageInput(size, 1 if channels == 1 else 3, section.fit or "crop")
+        return ImageInput(size or min(sizes), 1 if channels == 1 else 3, section.fit or "crop")
 
     def _decode_all(self) -> None:
         count, row_bytes, budget = len(self._files), prod(self.row_shape) * self.dtype.itemsize, self._columns.image.cache_mb * 10**6

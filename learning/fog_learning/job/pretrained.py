@@ -25,7 +25,7 @@ class PinnedBase(Struct, frozen=True):
 
 
 class Pretrained(Struct, frozen=True, forbid_unknown_fields=True):
-    source: Annotated[str, Meta(min_length=1, max_length=4096)]
+    source: Annotated[str, Meta(min_length=1, max_length=255)]
     """The model to start from: a name on the Hugging Face Hub such as `facebook/dinov2-small`, a folder that `save_pretrained` wrote, relative to
     the job file, or `NAME:N` of a base that is in the registry already."""
     train: Literal["head", "lora", "all"] = "head"

@@ -12,7 +12,8 @@ from fog_agent.policy import Policy
 from fog_agent.supervisor import STEADY_S
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.inputs import Scale
-from fog_common.wire.serving import TensorSpec
+from fog_common.wire.serving import MeasuredMemory, SessionMemory, TensorSpec
+from fog_learning.methods.serve.entry import EntryTask
 from support.operated import spec
 from support.serving import REQUEST, SIGNATURE, ServingWorld, serving_job
 
@@ -195,6 +196,33 @@ def test_the_room_for_a_second_version_is_kept_from_other_jobs():
     world.do("job.stop", job="s")
     world.finished()
     assert world.answering("t") == {"node-1": 1}
+
+
+PARTS = SessionMemory(load_bytes=100 * MB, held_bytes=50 * MB, row_bytes=10 * MB)
+
+
+def test_a_node_gets_a_smaller_batch_before_it_is_refused():
+    world = ServingWorld()
+    for node, free in (("node-1", 900), ("node-2", 400), ("node-3", 200)):
+        changed(world, node, memory_free_bytes=free * MB)
+    world.submit(serving_job(world.add_model(memory=PARTS)))
+    world.until(lambda: len(world.answering()) == 2)
+    assert [world.nodes[node].core.slots["s"].desired.deployment.max_batch or 32 for node in ("node-1", "node-2")] == [32, 8]
+    assert "limited to 8 instead of 32" in world.servers()["node-2"].note and "270 MB needed, 200 MB free" in world.servers()["node-3"].note
+
+
+@pytest.mark.parametrize(
+    ("peak_mb", "rows", "kept_mb", "batch"), [(300, 32, 550, 32), (150, 2, 850, 32), (300, 2, 770, 16), (0, 32, 850, 32), (10**6, 32, 850, 32)]
+)
+def test_the_measured_peak_corrects_the_estimate(monkeypatch, peak_mb, rows, kept_mb, batch):
+    report = EntryTask.serving
+    monkeypatch.setattr(EntryTask, "serving", lambda task: replace(report(task), memory=MeasuredMemory(1, peak_mb * MB, rows)))
+    world = ServingWorld(1)
+    changed(world, "node-1", memory_free_bytes=900 * MB, memory_bytes=1000 * MB)
+    later = world.serve(world.add_model(memory=PARTS)).now + 30
+    world.until(lambda: world.now > later)
+    desired = world.nodes["node-1"].core.slots["s"].desired
+    assert (round(desired.memory_bytes / MB), desired.deployment.max_batch or 32, world.answering()) == (kept_mb, batch, {"node-1": 1})
 
 
 def test_a_training_worker_that_is_about_to_start_counts():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 from msgspec import UNSET
@@ -48,8 +47,8 @@ def with_source_folder(job: JobFile, folder: Path) -> JobFile:
     if not is_pretrained(job.model):
         return job
     source = job.model["source"]
-    if os.path.isdir(place := folder / os.path.expanduser(source)):
+    if (place := folder / (Path(source).expanduser() if source.startswith("~/") else source)).is_dir():
         return replace(job, model=job.model | {"source": str(place.resolve())})
-    if source.startswith((".", "/", "~")) or os.path.isfile(place):
+    if source.startswith((".", "/", "~")) or place.is_file():
         raise ConfigError(f"model.source: {place} is not a folder; give the one that holds config.json and model.safetensors")
     return job

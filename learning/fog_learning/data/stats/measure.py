@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from fog_common.wire.data_stats import BINS, LEAST_COUNT, MOST_WORDS, BinRun, ColumnFigures, NodeFigures
 from fog_common.wire.types import FEW
 from fog_learning.data.labels import word
-from fog_learning.data.moments import CHUNK_VALUES
+from fog_learning.data.lazy import BLOCK_VALUES
 from fog_learning.data.stats.source import LONGEST, Source
 from fog_learning.data.table_reader import Column
 
@@ -94,7 +94,7 @@ def _words(column: Column, values: Array, is_label: bool) -> dict[str, int]:
 
 def _chunks(values: Array) -> Iterator[Array]:
     """The values in float64, a few at a time; a copy of all images would be large."""
-    step = max(1, CHUNK_VALUES // values[0].size)
+    step = max(1, BLOCK_VALUES // values[0].size)
     return (values[first : first + step].astype(np.float64).ravel() for first in range(0, len(values), step))
 
 

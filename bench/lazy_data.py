@@ -1,0 +1,80 @@
+"""`python -m bench.lazy_data`: the anonymous memory that large data sets add to a live trainer, beside small ones of the same kind.
+
+It writes 5 GB into the temporary folder.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from PIL import Image
+
+from fog_common.wire.api.states import ENDED, FINISHED
+from foglearn.fleet.local_fleet import LocalFleet
+from foglearn.following import brief
+from foglearn.submission import submit
+
+
+def photo(width: int, height: int) -> bytes:
+    """A JPEG with about as many bytes per pixel as a camera's."""
+    grain = np.random.default_rng(0).integers(64, 192, (height // 4, width // 4, 3), np.uint8)
+    Image.fromarray(grain).resize((width, height)).save(file := io.BytesIO(), "JPEG", quality=80)
+    return file.getvalue()
+
+
+def write_photos(folder: Path, count: int, width: int, height: int) -> None:
+    for label, size in enumerate(((width, height), (height, width))):
+        (place := folder / str(label)).mkdir(parents=True)
+        (first := place / "first.jpg").write_bytes(photo(*size))
+        for at in range(1, count // 2):
+            os.link(first, place / f"{at}.jpg")
+
+
+def write_array(folder: Path, rows: int) -> None:
+    folder.mkdir()
+    np.savez(folder / "rows.npz", x=np.broadcast_to(np.arange(rows, dtype=np.float32)[:, None], (rows, 2500)), y=np.arange(rows) % 2)
+
+
+def peak_mb(folder: Path, model: dict[str, Any]) -> float:
+    """Of the trainer's RssAnon, read every 5 ms."""
+    data = {"name": "set", "local": True}
+    job = {"name": "large", "method": {"name": "fedavg"}, "model": model | {"classes": 2}, "data": data, "train": {"rounds": 2, "lr": 0.001}}
+    options = {"datasets": {"set": str(folder)}}
+    with LocalFleet(folder.with_suffix(".fleet"), 1, agent_options=options) as fleet, fleet.client() as client:
+        fleet.wait_for_nodes(client, 2)
+        name, peak = submit(client, job | {"evaluation": {"where": "federated"}}).job, 0
+        while (status := brief(client, name)).state not in ENDED:
+            for pid in (fleet.workers_of("agent-1") or [0]) * 40:
+                with suppress(OSError, IndexError):
+                    peak = max(peak, int(re.findall(r"RssAnon:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[0]))
+                time.sleep(0.005)
+    assert status.state == FINISHED, status.line
+    return peak * 1024 / 1e6
+
+
+def main() -> None:
+    with tempfile.TemporaryDirectory() as scratch:
+        few, photos, small, array = (Path(scratch, name) for name in ("few", "photos", "small", "array"))
+        write_photos(few, 64, 320, 240)
+        write_photos(photos, 1000, 4000, 3000)
+        write_array(small, 200)
+        write_array(array, 500_000)
+        for title, folders, model in (
+            ("1 000 photos of 12 MP", (few, photos), {"name": "cnn", "input_shape": [3, 224, 224]}),
+            ("an array of 5 GB", (small, array), {"name": "mlp", "input_shape": [2500]}),
+        ):
+            before, after = (peak_mb(folder, model) for folder in folders)
+            sys.stdout.write(f"{title}: {after:.0f} MB against {before:.0f} MB, so {after - before:.0f} MB more\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,81 @@
+"""`python -m bench.pretrained FOLDER`: a head on DINOv2 over three live nodes, beside a logistic regression that sees all features.
+
+FOLDER has CIFAR-10 as *train*.npz and *test*.npz. The model is downloaded.
+"""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+import psutil
+from PIL import Image
+from sklearn.linear_model import LogisticRegressionCV
+
+from fog_common.wire.api.states import ENDED, FINISHED
+from fog_learning.core.job_reader import job_from
+from fog_learning.training.backends.torch import TorchBackend
+from foglearn.fleet.local_fleet import LocalFleet
+from foglearn.following import brief
+from foglearn.jobs import Job
+from foglearn.submission import submit
+
+SIZES: Final = ((32, 32), (96, 72), (240, 320), (640, 480), (300, 300))
+JOB: Final = {
+    "name": "cifar",
+    "method": {"name": "fedavg"},
+    "model": {"name": "pretrained", "source": "facebook/dinov2-small"},
+    "data": {"name": "jpegs", "partition": {"kind": "dirichlet", "alpha": 0.5}},
+    "train": {"rounds": 30, "local_epochs": 1},
+}
+
+
+def write_jpegs(source: Path, folder: Path) -> None:
+    for part, count in (("train", 1500), ("test", 500)):
+        arrays = np.load(next(source.glob(f"*{part}*.npz")))
+        for at, (pixels, label) in enumerate(zip(arrays["x"][:count], arrays["y"], strict=False)):
+            (place := folder / part / str(label)).mkdir(parents=True, exist_ok=True)
+            Image.fromarray(pixels.transpose(1, 2, 0)).resize(SIZES[at % len(SIZES)]).save(place / f"{at}.jpg", quality=90)
+
+
+def measure(source: Path, folder: Path) -> dict[str, float]:
+    write_jpegs(source, folder / "jpegs")
+    paths = {"jpegs": str(folder / "jpegs")}
+    with LocalFleet(folder / "fleet", 3, agent_options={"datasets": paths}) as fleet, fleet.client(60.0) as client:
+        fleet.wait_for_nodes(client, 4)
+        job, used, marks = Job(client, submit(client, JOB, note=print).job, False), {}, {}
+        while (status := brief(client, job.name)).state not in ENDED:
+            for pid in (pid for node in fleet.places() for pid in fleet.workers_of(node)):
+                with suppress(psutil.Error):
+                    used[pid] = sum(psutil.Process(pid).cpu_times()[:2])
+            if status.state == "running" and status.round < 1:
+                marks.setdefault("began", sum(used.values()))
+                marks["first"] = sum(used.values())
+            client.pump(client.now() + 0.1)
+        assert status.state == FINISHED, status.line
+        status, history = job.status(), job.history()
+
+    def features(node: str, slot: int) -> tuple[np.ndarray, np.ndarray]:
+        rows = TorchBackend(job_from(status.spec), {}, 3, paths, feature_cache=folder / "fleet" / node / "features.sqlite").rows
+        x, y = (rows.train(slot) if slot >= 0 else rows.test()).take(slice(None))
+        return x.numpy(), y.numpy()
+
+    parts = {task.slot: features(task.node, task.slot) for task in status.tasks}
+    test = parts.pop(-1)
+    central = LogisticRegressionCV(max_iter=2000).fit(*map(np.concatenate, zip(*parts.values(), strict=True)))
+    return {
+        "accuracy": status.metrics["accuracy"],
+        "central_accuracy": central.score(*test),
+        "round_bytes": (history[-1]["bytes"] - history[0]["bytes"]) / (len(history) - 1),
+        "first_round_cpu_s": marks["first"] - marks["began"],
+        "all_later_rounds_cpu_s": sum(used.values()) - marks["first"],
+    }
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as scratch:
+        sys.stdout.write(f"{measure(Path(sys.argv[1]), Path(scratch))}\n")

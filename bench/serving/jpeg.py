@@ -1,0 +1,56 @@
+"""`python -m bench.serving.jpeg FILE.onnx`: the CPU time of a JPEG that is posted to a live worker, beside Pillow and a bare session.
+
+The file is a model of photos, as `fogctl model pull --onnx` writes it.
+"""
+
+from __future__ import annotations
+
+import io
+import sys
+import time
+from http.client import HTTPConnection
+from pathlib import Path
+from statistics import median
+
+import numpy as np
+import psutil
+from PIL import Image, ImageOps
+
+from bench.lazy_data import photo
+from bench.serving.memory import serving
+from fog_learning.serving.onnx_backend import runtime_session
+
+TURNS, REQUESTS = 9, 8
+
+
+def main(file: Path) -> None:
+    session = runtime_session(file.read_bytes())
+    with serving(file) as (_, export, pid, url):
+        assert export.signature.image, "the model takes no images"
+        size, worker, connection = export.signature.image.size[::-1], psutil.Process(pid), HTTPConnection(url.removeprefix("http://"))
+
+        def bare(content: bytes) -> None:
+            image = Image.open(io.BytesIO(content))
+            image.draft("RGB", (2 * size[0], 2 * size[1]))
+            session.run(None, {"input": np.asarray(ImageOps.fit(image, size), np.float32).transpose(2, 0, 1)[None]})
+
+        def turn(content: bytes) -> tuple[float, float]:
+            began, bare_s = sum(worker.cpu_times()[:2]), 0.0
+            for _ in range(REQUESTS):
+                connection.request("POST", "/v2/models/model/infer", content)
+                assert b"outputs" in connection.getresponse().read()
+                bare_s -= time.thread_time()
+                bare(content)
+                bare_s += time.thread_time()
+            return (sum(worker.cpu_times()[:2]) - began) / REQUESTS, bare_s / REQUESTS
+
+        for sides in ((640, 480), (4000, 3000)):
+            content = photo(*sides)
+            pairs = [turn(content) for _ in range(TURNS)]
+            ratios, (served_s, bare_s) = sorted(a / b for a, b in pairs), map(median, zip(*pairs, strict=True))
+            times = f"{1000 * served_s:.0f} against {1000 * bare_s:.0f} ms"
+            sys.stdout.write(f"{sides}, {len(content) / 1e6:.2f} MB: {times}, {median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})\n")
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))

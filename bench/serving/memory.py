@@ -1,0 +1,54 @@
+"""`python -m bench.serving.memory [FILE.onnx …]`: the estimate for one version beside the peak of a live worker; without files, for the zoo."""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from bench.serving.served import memory_mb, result_of
+from fog_common.wire.serving import MAX_BATCH, Export
+from fog_learning.core.costs.demands import SERVING_BYTES
+from fog_learning.models import MODELS
+from fog_learning.serving.inference.arrays import array_tensor
+from foglearn.client import Client
+from foglearn.fleet.local_fleet import LocalFleet
+from foglearn.following import until_answering
+from foglearn.inference import InferenceClient
+from foglearn.registry import Registry, push_model
+from foglearn.submission import serving_job, submit
+
+
+@contextmanager
+def serving(source: Path | bytes, **keys: Any) -> Iterator[tuple[Client, Export, int, str]]:
+    """Serve a file as `model` on a new fleet; gives the worker's process id and URL, too. keys: of the method."""
+    with tempfile.TemporaryDirectory() as folder, LocalFleet(Path(folder), 1) as fleet, fleet.client(60.0) as client:
+        fleet.wait_for_nodes(client, 2)
+        push_model(client, "model", source)
+        job = submit(client, serving_job("model") | {"method": {"name": "serve", **keys}}).job
+        shown = until_answering(client, job, lambda text: None, 300.0).serving
+        assert shown is not None
+        yield client, Registry(client).show("model").exports["float32"], fleet.workers_of("agent-1")[0], shown.nodes[0].url
+
+
+def estimates_and_peaks(source: Path | bytes) -> dict[int, tuple[float, float]]:
+    """Rows of the largest batch so far -> both in MB. Each size runs twice."""
+    with serving(source, deadline_s=600, queue_mb=32) as (client, export, pid, _):
+        model, spec, found = InferenceClient(client, "model"), export.signature.inputs[0], {}
+        for rows in (4, 4, MAX_BATCH, MAX_BATCH):
+            model.infer([array_tensor(spec, np.ones(spec.sized(rows, 1), np.float32))], deadline_s=600)
+            found[rows] = (SERVING_BYTES + export.session_bytes(rows)) / 1e6, memory_mb(pid)["value"]
+    return found
+
+
+if __name__ == "__main__":
+    for name in sys.argv[1:] or MODELS:
+        pairs = estimates_and_peaks(result_of(name, MODELS[name].example) if name in MODELS else Path(name))
+        sys.stdout.write(
+            name + "".join(f" | {rows} rows: {said:.0f} / {peak:.0f} MB = {said / peak:.2f}" for rows, (said, peak) in pairs.items()) + "\n"
+        )

@@ -1,0 +1,113 @@
+"""Images of any size and large arrays, which are read when a batch needs them."""
+
+from __future__ import annotations
+
+import os
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image, ImageFile
+
+from fog_common.wire.media import ImageInput
+from fog_learning.core.job_reader import job_from
+from fog_learning.data import Columns, DataError, load_dataset, npz
+from fog_learning.data.contents import contents
+from fog_learning.data.lazy import LazyRows
+from fog_learning.data.pixels import decoded, opened, reduced
+from fog_learning.job.images import ImageSection
+from fog_learning.training.backends.torch import TorchBackend
+from support.pretrained import bad_images, encoded, write_photos
+
+
+def read(folder, reading="lazy", **image):
+    return load_dataset("set", {"set": str(folder)}, {}, Columns(image=ImageSection(**image), reading=reading))
+
+
+def backend(folder, **image):
+    data = {"name": "set"} | ({"image": image} if image else {})
+    job = job_from({"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "data": data, "train": {"batch_size": 4}})
+    made = TorchBackend(job, {"t": 0}, 1, {"set": str(folder)})
+    assert made.preflight() == []
+    return made
+
+
+@pytest.mark.parametrize(("fit", "rows"), [("crop", [[20, 30], [20, 30]]), ("stretch", [[15, 35], [15, 35]]), ("pad", [[15, 35], [0, 0]])])
+def test_a_wide_image_is_fitted_after_it_is_turned_upright(fit, rows):
+    (exif := Image.Exif())[0x0112] = 6
+    stored = Image.fromarray(np.rot90(np.array([[10, 20, 30, 40]] * 2, np.uint8)))
+    assert decoded(encoded(stored, "PNG", exif=exif), ImageInput((2, 2), 1, fit, "box")).tolist() == [rows]
+
+
+@pytest.mark.parametrize(("mode", "kind"), [("L", "JPEG"), ("CMYK", "JPEG"), ("P", "PNG"), ("LA", "PNG"), ("RGBA", "PNG"), ("I;16", "PNG")])
+def test_every_mode_gives_the_same_grey(mode, kind):
+    image = Image.new(mode, (9, 7), 102 * 257) if mode == "I;16" else Image.new("RGB", (9, 7), (102,) * 3).convert(mode)
+    assert np.array_equal(decoded(encoded(image, kind), ImageInput((4, 4))), np.full((3, 4, 4), 102))
+
+
+def test_a_large_jpeg_is_decoded_at_a_fraction_of_its_size():
+    with opened(encoded(Image.new("RGB", (800, 600)))) as image:
+        assert reduced(image, ImageInput((32, 32))).size == (100, 75)
+
+
+def test_a_cache_smaller_than_the_set_gives_the_same_rows(tmp_path):
+    lazy, whole = read(write_photos(tmp_path, 4), cache_mb=1), read(tmp_path, "whole")
+    order = np.random.RandomState(0).randint(len(whole.train_y), size=30)
+    assert isinstance(lazy.train_x, LazyRows) and lazy.input_shape == (3, 224, 224) and "4 sizes" in lazy.notes[0]
+    assert np.array_equal(lazy.train_x[order].read(), whole.train_x[order])
+
+
+@pytest.mark.parametrize("name", ["half.jpg", "bomb.png", "phone.heic", "empty.jpg"])
+def test_a_broken_file_is_named_and_ends_the_job_only_if_the_job_says_so(tmp_path, name):
+    good, (content, sentence) = read(write_photos(tmp_path, 4), size=8), bad_images()[name]
+    (tmp_path / "green" / name).write_bytes(content)
+    found = read(tmp_path, size=8)
+    assert f"1 file (green/{name}), which {sentence}" in found.notes[0]
+    assert np.array_equal(found.train_x, good.train_x) and np.array_equal(found.train_y, good.train_y)
+    with pytest.raises(DataError, match=f"{name} {sentence}"):
+        read(tmp_path, size=8, broken="refuse")
+
+
+def test_another_photo_of_its_class_stands_in_for_one_that_is_deleted(tmp_path, caplog):
+    dataset = read(write_photos(tmp_path, 2), size=4, cache_mb=0)
+    (tmp_path / "red/red-0.jpg").unlink()
+    first, second = dataset.train_x[dataset.train_y == 2].read()
+    assert np.array_equal(first, second) and "red-1.jpg stands in" in caplog.text
+
+
+def test_the_start_of_an_agent_decodes_nothing(tmp_path, monkeypatch):
+    Image.new("RGB", (5, 9)).save(write_photos(tmp_path, 2) / "red/more.png")
+    monkeypatch.setattr(ImageFile.ImageFile, "load", lambda image: pytest.fail("decoded"))
+    assert contents("set", str(tmp_path), headers=True).counts == {"blue": 2, "green": 2, "red": 3}
+
+
+@pytest.mark.parametrize("kind", ["flip", "crop", "color"])
+def test_augmentation_follows_from_the_step_and_spares_the_evaluation(tmp_path, kind):
+    plain = backend(write_photos(tmp_path, 4), size=8)
+    one, resumed = (backend(tmp_path, size=8, augment=[kind]) for _ in range(2))
+    batches = [x for x, _ in one.batches.over(0, range(4), 192)]
+    assert torch.equal(batches[3], resumed.batches.at(0, 3)[0]) and not torch.equal(batches[3], plain.batches.at(0, 3)[0])
+    assert torch.equal(one.rows.test().take(slice(None))[0], plain.rows.test().take(slice(None))[0])
+
+
+@pytest.mark.parametrize("save", [np.savez, np.savez_compressed])
+@pytest.mark.parametrize(("shape", "dtype"), [((5,), ">f8"), ((4, 5, 3), "u1"), ((4, 5), "u1"), ((2, 6), "u2"), ((), "f2")])
+def test_an_array_on_disk_gives_the_batches_of_one_in_memory(tmp_path, monkeypatch, save, shape, dtype):
+    save(tmp_path / "a.npz", y=np.arange(30) % 3, x=np.random.RandomState(0).uniform(0, 200, (30, *shape)).astype(dtype))
+    whole = backend(tmp_path)
+    monkeypatch.setattr(npz, "LARGE_BYTES", 0)
+    lazy = backend(tmp_path)
+    assert isinstance(lazy.rows.train(0).x, LazyRows)
+    assert all(torch.equal(lazy.batches.at(0, step)[0], whole.batches.at(0, step)[0]) for step in range(8))
+
+
+def test_an_array_on_disk_is_checked_and_may_not_change(tmp_path, monkeypatch):
+    monkeypatch.setattr(npz, "LARGE_BYTES", 0)
+    np.savez(file := tmp_path / "a.npz", x=np.eye(10), y=np.arange(10) % 2)
+    os.utime(file, (1, 1))
+    dataset = read(tmp_path)
+    np.savez(file, x=np.diag([1] * 9 + [np.nan]), y=np.arange(10) % 2)
+    with pytest.raises(DataError, match="was overwritten"):
+        dataset.train_x.read()
+    with pytest.raises(DataError, match=r"x\[9, 9\] is nan"):
+        read(tmp_path)

@@ -1,0 +1,85 @@
+"""Image files and texts in requests, with models that answer with their own input."""
+
+from __future__ import annotations
+
+import json
+import struct
+
+import pytest
+from onnx import TensorProto
+from PIL import Image
+
+from fog_agent.devices.forms import form_of
+from fog_agent.http.errors import HttpError
+from fog_agent.worker import hosting
+from fog_learning.serving.export.files import checked_file
+from fog_learning.serving.export.graph import GraphWriter, rows_info
+from fog_learning.serving.export.screening import screen
+from fog_learning.serving.inference.arrays import tensor_array
+from fog_learning.serving.inference.messages import InferRequest, InferTensor, packed_bytes
+from support.entry import SIGNATURE, HandWorker
+from support.pretrained import bad_images, encoded
+
+GREY = encoded(Image.new("RGB", (40, 30), (90,) * 3))
+IMAGE = {"image": {"size": [1, 2], "channels": 1}}
+TOKENIZER = {"pre_tokenizer": {"type": "Whitespace"}, "model": {"type": "WordLevel", "vocab": {"?": 0, "pump": 1, "läuft": 2}, "unk_token": "?"}}
+
+
+def echo(shape, depth=1, **metadata):
+    writer, value = GraphWriter(), "input"
+    writer.graph.input.append(rows_info(value, TensorProto.FLOAT, shape))
+    for at in range(depth):
+        value = writer.node("Identity", [value], f"copy{at}")
+    writer.graph.output.append(rows_info(value, TensorProto.FLOAT, shape))
+    for key, noted in metadata.items():
+        writer.proto.metadata_props.add(key=key, value=json.dumps(noted))
+    return writer.proto.SerializeToString()
+
+
+def serving(content, **deployment):
+    """(a worker, a function from a device's message to its request)."""
+    worker, signature = HandWorker("onnx"), checked_file(content).export.signature
+    worker.deploy(worker.release(1, content, signature), worker.release(2, content, signature), **deployment)
+    return worker, lambda payload: form_of(payload or b" ").read(payload, signature, 1 << 20)[1]
+
+
+def values(reply):
+    return tensor_array(reply.outputs[0]).ravel().tolist()
+
+
+def test_each_bad_image_gets_its_sentence_and_the_others_of_its_batch_their_answers():
+    worker, request = serving(echo((1, 1, 2), **IMAGE))
+    bad = [*bad_images().values(), (encoded(Image.new("L", (2, 2)), "TIFF"), "is not a JPEG or PNG")]
+    first, second, *refused, last = worker.all([*map(request, [GREY, GREY, *dict(bad), struct.pack("<BBHI", 1, 2, 0, 7) + GREY])])
+    assert values(first) == values(second) == values(last) == [90, 90] and last.id == "7"
+    assert all(reply.reason == "bad_input" and reply.why.startswith(f"the image {why}") for reply, (_, why) in zip(refused, bad, strict=True))
+
+
+def test_a_canary_compares_its_versions_on_an_image():
+    worker, request = serving(echo((1, 1, 2), **IMAGE), shadow=True)
+    worker.reply(request(GREY))
+    (compute,) = worker.ops
+    result = hosting.run(worker.host, worker.job, worker.backend, compute, worker.files)[0]["result"]
+    assert result.agreed == 1 and None not in (result.active_s, result.standby_s)
+
+
+def test_a_lowered_batch_cuts_a_request_and_too_many_images_are_refused():
+    worker, _ = serving(echo((1, 1, 2), **IMAGE), max_batch=3)
+    some, many = (worker.reply(InferRequest((InferTensor("any", "BYTES", (count,), packed_bytes([GREY] * count)),))) for count in (7, 257))
+    assert values(some) == [90] * 14 and worker.backend.most_rows == 3 and "the limit for this model is 256" in many.why
+
+
+def test_a_text_is_tokenised_and_cut():
+    worker, request = serving(echo((4,), text={"max_tokens": 4}, tokenizer=TOKENIZER))
+    short, long, empty, latin = worker.all([*map(request, ["pump la\u0308uft laut".encode(), b"pump " * 999, b" ", "läuft".encode("latin-1")])])
+    assert (values(short), values(long), empty.why) == ([1, 2, 0, -1], [1] * 4, "text 1 is empty") and "not UTF-8" in latin.why
+
+
+def test_a_model_of_numbers_says_that_it_takes_no_photo():
+    assert not checked_file(echo((3,), **IMAGE)).export.signature.takes_media
+    with pytest.raises(HttpError, match="not trained on image files"):
+        form_of(GREY).read(GREY, SIGNATURE, 1 << 20)
+
+
+def test_the_memory_of_a_row_does_not_grow_with_the_depth_of_a_chain():
+    assert screen(echo((100,), depth=2))[1] == screen(echo((100,), depth=50))[1] == 2 * 400
