@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -170,13 +169,13 @@ def predict(model: InferenceClient, arrays: list[Array], id: str, deadline_s: fl
     media = model.signature.takes_media and arrays[0].dtype == object
     requests = media_requests(arrays[0], model.signature) if media else (iter([inputs]) for inputs in _requests(arrays, model.signature))
     for number, forms in enumerate(requests):
-        ask, inputs = partial(model.infer, id=f"{id}-{number}" if id and number else id, deadline_s=deadline_s, version=version), next(forms)
+        inputs, terms = next(forms), (f"{id}-{number}" if id and number else id, deadline_s, version)
         try:
-            replies.append(ask(inputs))
+            replies.append(model.infer(inputs, *terms))
         except ConfigError:
             if (other := next(forms, None)) is None:
                 raise
-            replies.append(ask(other))
+            replies.append(model.infer(other, *terms))
         version = replies[0][1].version  # during a rollout, too, one version answers for all rows
     signature, nodes = model.signature_of(version), tuple(sorted({node for node, _ in replies}))
     return Prediction(_joined(replies, signature), tuple(signature.classes), model.route.model, version, nodes, replies[0][1].id, signature)

@@ -240,6 +240,9 @@ MODULES: Final[dict[str, str]] = {
 """A module that no longer exists -> the module that has its names. The row of a package holds for all modules inside it."""
 
 NAMES: Final[dict[str, str | Kept | Gone]] = {
+    "fog_learning.data.images.GREY": "fog_learning.data.pixels.GREY",
+    "fog_learning.data.moments.CHUNK_VALUES": "fog_learning.data.lazy.BLOCK_VALUES",
+    "fog_learning.serving.export.files.COPIES": "fog_learning.serving.export.memory.LOAD_COPIES",
     **_moved("fog_agent.worker", "fog_agent.worker.core", "LEAST_S REPORT_S"),
     **_moved("fog_agent.worker", "fog_agent.worker.threads", "MEMORY_S Worker main"),
     "fog_agent.worker.RETRY_SAVE_S": Gone("the worker has no such setting; remove the import"),

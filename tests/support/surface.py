@@ -116,11 +116,11 @@ def job_keys() -> Iterator[str]:
     from fog_learning.job.objectives import OBJECTIVES
     from fog_learning.job.registered import RegisteredModel
     from fog_learning.job.sections import JobFile
-    from fog_learning.models import MODELS, check_model
+    from fog_learning.models import MODELS, NAMED, check_model
     from fog_learning.models.exits import ExitKeys
 
     named = {f"method[{name}]": METHODS[name].plan for name in METHODS if METHODS._targets[name].startswith("fog_learning.")}
-    named |= {f"model[{name}]": entry.parameters for name, entry in MODELS.items()}
+    named |= {f"model[{name}]": entry.parameters for name, entry in (MODELS | NAMED).items()}
     yield from named
     yield from _keys({"": JobFile, "model": ExitKeys, **named})
     yield from _keys({"model": RegisteredModel})

@@ -7,8 +7,9 @@ import re
 from collections.abc import Container, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
+from fog_common.deprecation import old_names
 from fog_learning.data.base import Columns, DataError, Dataset
 from fog_learning.data.ids import found_ids
 from fog_learning.data.labels import Labels, values_of, word
@@ -135,3 +136,7 @@ def _labels(root: Path, classes: dict[str, list[Path]], readable: Container[Path
     return Labels(
         np.repeat(np.arange(len(classes)), [sum(file in readable for file in images) for images in classes.values()]), tuple(map(word, classes))
     )
+
+
+if not TYPE_CHECKING:
+    __getattr__ = old_names(__name__)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from fog_common.deprecation import old_names
 from fog_common.wire.inputs import ExampleSet, Moments, NodeColumn
 from fog_learning.data.base import Dataset
 from fog_learning.data.columns import LEAST_ROWS, UNSCALED
@@ -92,3 +93,7 @@ def _moments(x: Array) -> tuple[tuple[float, ...], tuple[float, ...]]:
         mean += away * share
         count += values
     return tuple((mean + origin[:, 0]).tolist()), tuple(m2.tolist())
+
+
+if not TYPE_CHECKING:
+    __getattr__ = old_names(__name__)

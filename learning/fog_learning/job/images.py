@@ -10,8 +10,8 @@ from fog_common.wire.media import Fit, Side
 
 
 class ImageSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    # `int` is checked below: msgspec 0.22 corrupts memory with the union of a bounded number and a tuple of fixed length.
-    size: int | tuple[Side, Side] | None = None
+    # Not tuple[Side, Side]: msgspec 0.22 corrupts memory with the union of a bounded number and a tuple of fixed length.
+    size: Side | Annotated[tuple[Side, ...], Meta(min_length=2, max_length=2)] | None = None
     """The size to which every image is brought: one number for a square, or `[height, width]`. If it is left out, it is that of a pretrained model,
     or that in `model.input_shape`, or the images' own if all have the same, or else 224."""
     fit: Fit | None = None
@@ -25,11 +25,7 @@ class ImageSection(Struct, frozen=True, forbid_unknown_fields=True, omit_default
     cache_mb: Annotated[int, Meta(ge=0, le=1 << 20)] = 100
     """The memory, in MB, in which a worker keeps resized images. The others are decoded again whenever a batch needs them."""
 
-    def __post_init__(self) -> None:
-        if isinstance(self.size, int) and not 1 <= self.size <= 65_535:
-            raise ValueError(f"size: expected 1 to 65535, or [height, width], got {self.size}")
-
     @property
     def sides(self) -> tuple[int, int] | None:
         """The key `size` as height and width."""
-        return (self.size, self.size) if isinstance(self.size, int) else self.size
+        return (self.size, self.size) if isinstance(self.size, int) else (self.size[0], self.size[1]) if self.size else None

@@ -16,7 +16,7 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.op import function_of
 from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
-from fog_learning.serving.inference.session import Runnable
+from fog_learning.serving.inference.session import ModelSession, Runnable
 from fog_learning.serving.providers.choice import Providers
 from fog_learning.serving.providers.process import Limits, ProviderProcess
 
@@ -50,9 +50,15 @@ class SessionBackend(ABC):
         """Of the blocks that a session holds."""
         self.opened: list[int] = []
         """The version of each whole model that it has tried to load."""
-        self.most_rows = 0
-        """Of one run so far."""
+        self.sessions: WeakValueDictionary[int, ModelSession] = WeakValueDictionary()
+        """Of those that are loaded, by version."""
         self._functions = {row.name: function_of(row.function) for row in method_of(job).ops if row.engine == "onnx"}
+
+    @property
+    def most_rows(self) -> int:
+        """Of one run of the first version so far."""
+        session = self.sessions.get(self.opened[0]) if self.opened else None
+        return session.most_rows if session else 0
 
     @abstractmethod
     def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:

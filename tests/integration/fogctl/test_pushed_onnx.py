@@ -22,9 +22,9 @@ from fog_common.runtime.requests import Offering
 from fog_common.wire.serving import Release
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.checks import request_problem
-from fog_learning.serving.inference.computing import _alone, feed_of
+from fog_learning.serving.inference.computing import _alone
 from fog_learning.serving.inference.messages import InferAnswer, InferRequest
-from fog_learning.serving.inference.session import ModelSession
+from fog_learning.serving.inference.session import ModelSession, feed_of
 from fog_learning.serving.onnx_backend import CpuGraph, runtime_session
 from fogctl.served_answers import served_answers
 from fogctl.show.answers import answer_lines

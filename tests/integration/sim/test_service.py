@@ -219,8 +219,7 @@ def test_the_measured_peak_corrects_the_estimate(monkeypatch, peak_mb, rows, kep
     monkeypatch.setattr(EntryTask, "serving", lambda task: replace(report(task), memory=MeasuredMemory(1, peak_mb * MB, rows)))
     world = ServingWorld(1)
     changed(world, "node-1", memory_free_bytes=900 * MB, memory_bytes=1000 * MB)
-    later = world.serve(world.add_model(memory=PARTS)).now + 30
-    world.until(lambda: world.now > later)
+    world.serve(world.add_model(memory=PARTS)).wait(30)
     desired = world.nodes["node-1"].core.slots["s"].desired
     assert (round(desired.memory_bytes / MB), desired.deployment.max_batch or 32, world.answering()) == (kept_mb, batch, {"node-1": 1})
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import errno
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 import psutil
 from msgspec import Struct
 from msgspec.structs import replace
 
+from fog_common.deprecation import old_names
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
 from fog_common.files.store import lack_of_room, stored_file
@@ -84,3 +85,7 @@ def model_files(model: BlockModel, precision: Precision = "float32") -> ExportFi
         exits[name] = ExitHead(stored_file(content), float(model.heads[name].flops))
         contents[exits[name].file.digest] = content
     return ExportFiles(replace(whole.export, precision=precision, flops=float(model.flops), blocks=blocks, borders=borders, exits=exits), contents)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = old_names(__name__)

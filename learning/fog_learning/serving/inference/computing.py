@@ -50,7 +50,7 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers:
         graph = backend.providers.used_by(backend.providers.offer(graph, source), release.version)
         failure = "the self-test failed: "
         session = ModelSession(graph, release, source.max_batch)
-        session.tokenizer = tokenizer
+        session.tokenizer, backend.sessions[release.version] = tokenizer, session
     except Exception as error:
         return {"result": failure + load_failure(error)}, {}
     return {"session": session, "result": ""}, {}
@@ -74,7 +74,6 @@ def infer(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers
         except DataError as error:
             refusals[at] = InferRefusal("bad_input", str(error))
     results = _together(session, feeds, options) or [_alone(session, feed, options) for feed in feeds]
-    backend.most_rows = session.most_rows
     for at, refusal in refusals.items():
         results.insert(at, refusal)
     return {"result": results}, {}

@@ -17,6 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fog_learning.data import Columns, DataError, arrays, load_dataset
+from fog_learning.job.images import ImageSection
 from support.few import draws
 
 ROOM: int = 4_000_000
@@ -173,8 +174,8 @@ def test_nothing_is_unpacked_beyond_the_memory(kind: str, files: dict[str, bytes
     monkeypatch.setattr(arrays, "memory_bytes", lambda: ROOM)
     tracemalloc.start()
     try:
-        with pytest.raises(DataError, match=r"unpacks to .* GB, this machine has|declares shape .* but holds|is 9000 x 9000, the others 5 x 4"):
-            read(files)
+        with pytest.raises(DataError, match=r"unpacks to .* GB, this machine has|declares shape .* but holds|has 9000 x 9000 pixels"):
+            read(files, Columns(image=ImageSection(broken="refuse")))
         assert tracemalloc.get_traced_memory()[1] < 2 * ROOM
     finally:
         tracemalloc.stop()

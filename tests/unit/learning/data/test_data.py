@@ -223,8 +223,7 @@ def test_folders_of_images(tmp_path: Path):
     signs = load_dataset("signs", {}, {"FOGLEARN_DATA": str(tmp_path)})
     assert (signs.input_shape, signs.class_names, len(signs.train_y), len(signs.test_y)) == ((3, 4, 6), ("left", "right"), 8, 2)
     Image.new("RGB", (5, 4)).save(tmp_path / "signs" / "left" / "9.png")
-    with pytest.raises(DataError, match=r"9\.png is 5 x 4, the others 6 x 4"):
-        load_dataset("signs", {}, {"FOGLEARN_DATA": str(tmp_path)})
+    assert load_dataset("signs", {}, {"FOGLEARN_DATA": str(tmp_path)}).input_shape == (3, 224, 224)
 
 
 def test_folders_named_by_numbers_keep_their_value(tmp_path: Path):

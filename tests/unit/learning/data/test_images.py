@@ -47,8 +47,8 @@ def test_sixteen_bits_keep_their_range(tmp_path: Path):
     dataset = read(tmp_path)
     assert {*dataset.train_x.ravel().tolist(), *dataset.test_x.ravel().tolist()} == {6000 * number for number in range(10)}
     picture(tmp_path / "a" / "8bit.png")
-    with pytest.raises(DataError, match=r"8bit\.png has .* of (uint8|int32), the others .* of (uint8|int32).*must have the same shape and type"):
-        read(tmp_path)
+    mixed = read(tmp_path)
+    assert max(mixed.train_x.max(), mixed.test_x.max()) == 54_000 >> 8 and "read with their upper 8" in " ".join(mixed.notes)
 
 
 def test_pictures_are_turned_as_the_camera_was_held(tmp_path: Path):
@@ -103,8 +103,8 @@ def test_of_other_files_the_message_says_what_is_there(tmp_path: Path):
         read(tmp_path / "rows.hdf5")
     for label in "ab":
         (tmp_path / label).mkdir()
-        (tmp_path / label / "1.heic").write_bytes(b"GIF89a")
-    with pytest.raises(DataError, match=r"\(found: a/1\.heic, b/1\.heic, rows\.hdf5\)"):
+        (tmp_path / label / "1.cr2").write_bytes(b"GIF89a")
+    with pytest.raises(DataError, match=r"\(found: a/1\.cr2, b/1\.cr2, rows\.hdf5\)"):
         read(tmp_path)
 
 
@@ -123,11 +123,11 @@ def test_jfif_files_and_subfolders_are_read_and_what_is_left_out_is_counted(tmp_
     (tmp_path / "ant" / "up").symlink_to(tmp_path)
     picture(tmp_path / "stray.png")
     (tmp_path / "cat").mkdir()
-    for name in ("0.heic", "1.heic", "Thumbs.db"):
+    for name in ("0.cr2", "1.cr2", "Thumbs.db"):
         (tmp_path / "cat" / name).write_bytes(b"?")
     dataset = read(tmp_path)
     assert (dataset.class_names, np.bincount([*dataset.train_y, *dataset.test_y]).tolist()) == (("ant", "bee"), [5, 5])
-    assert [note.rpartition(": ")[2] for note in dataset.notes] == ["2 files (cat/0.heic, cat/1.heic)", "1 file (stray.png)"]
+    assert [note.rpartition(": ")[2] for note in dataset.notes] == ["2 files (cat/0.cr2, cat/1.cr2)", "1 file (stray.png)"]
 
 
 def test_two_levels_that_could_both_be_the_classes_are_refused(tmp_path: Path):

@@ -10,7 +10,6 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_common.wire.inputs import ExampleSet, Moments
-from fog_learning.data import moments as measuring
 from fog_learning.data.moments import moments
 from fog_learning.data.scaling import inputs_of, merged, scale_of, target_scale
 from fog_learning.job.sections import Data, GivenScale
@@ -26,7 +25,7 @@ MANY = {
 @pytest.mark.parametrize("name", MANY)
 @pytest.mark.parametrize("chunk", [1, 100, 1 << 20])
 def test_the_merged_moments_of_parts_are_those_of_all_rows(name: str, chunk: int, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(measuring, "CHUNK_VALUES", chunk)
+    monkeypatch.setattr("fog_learning.data.lazy.BLOCK_VALUES", chunk)
     x = MANY[name]
     one, two, three = (moments(x[rows], CLASSES[rows]) for rows in (slice(0, 7), slice(7, 30), slice(30, 90)))
     whole = merged(merged(three, one), two)

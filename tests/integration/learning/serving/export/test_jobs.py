@@ -52,7 +52,8 @@ def sign_of_a(**card: Any) -> bytes:
 
 def test_each_precision_has_the_accuracy_that_it_loses_and_can_be_served(fleet: Fleet):
     fleet.train()
-    assert "`fogctl model export m:1 --precision int8`" in fleet.type("serve m --precision int8", 4)
+    fleet.type("serve m --precision int8")
+    assert "int8" in fleet.version.exports
     fleet.type("job rm m --yes")
     fleet.type("model export m")
     digits, trained = load_dataset("digits", {}, {}), fleet.version.metrics["accuracy"]
@@ -60,7 +61,6 @@ def test_each_precision_has_the_accuracy_that_it_loses_and_can_be_served(fleet: 
         files = fleet.files(precision)
         accuracy = (answer(files, input=digits.test_x).argmax(1) == digits.test_y).mean()
         assert trained - accuracy == pytest.approx(0 if precision == "float32" else files.export.lost["accuracy"], abs=1e-6)
-    fleet.type("serve m --precision int8")
 
 
 @pytest.mark.parametrize(
@@ -179,8 +179,7 @@ def own_result(factory: str, shape: tuple[int, ...]) -> bytes:
 @pytest.mark.slow
 def test_a_module_of_ones_own_is_exported_on_a_node_and_cut_where_that_is_exact(fleet: Fleet):
     fleet.push(own_result("support.own_models:Skipping", (1, 8, 8)))
-    assert "`fogctl model export m:1 --precision float32`" in fleet.type("serve m", 4)
-    fleet.type("model export m --precision float32")
+    fleet.type("serve m")
     files, rows = fleet.files("float32"), load_dataset("digits", {}, {}).test_x
     expected = fog_learning.load("m.safetensors", allow_models=["support.own_models"])(torch.from_numpy(rows)).detach().numpy()
     assert np.abs(answer(files, input=rows) - expected).max() <= 1e-4

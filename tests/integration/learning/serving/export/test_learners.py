@@ -124,7 +124,7 @@ def test_a_result_without_a_module_is_listed_pulled_and_pushed_but_not_exported(
     fleet.type("model pull m"), fleet.type("job result m")
     assert [foglearn.load(file)["w"].tolist() for file in ("m.v1.safetensors", "m.safetensors")] == [[2, 2]] * 2
     assert "foglearn.load('m.safetensors', project=FOLDER)" in fleet.type("predict m.safetensors rows.csv", 2)
-    assert "`fogctl model export m:1 --precision float32`" in fleet.type("serve m", 4)
+    assert "has no method module(weights)" in fleet.type("serve m", 1)
     assert "has no project" in fleet.type("model pull m --project", 2)
     assert "use float16" in fleet.type("model export m --precision int8", 2)
     assert "has no method module(weights)" in fleet.type("model export m", 1)
