@@ -47,15 +47,14 @@ def measure(source: Path, folder: Path) -> dict[str, float]:
     paths = {"jpegs": str(folder / "jpegs")}
     with LocalFleet(folder / "fleet", 3, agent_options={"datasets": paths}) as fleet, fleet.client(60.0) as client:
         fleet.wait_for_nodes(client, 4)
-        job, used, marks = Job(client, submit(client, JOB, note=print).job, False), {}, {}
+        job, used, preparing_s = Job(client, submit(client, JOB, note=print).job, False), {}, 0.0
         while (status := brief(client, job.name)).state not in ENDED:
             for pid in (pid for node in fleet.places() for pid in fleet.workers_of(node)):
                 with suppress(psutil.Error):
                     used[pid] = sum(psutil.Process(pid).cpu_times()[:2])
-            if status.state == "running" and status.round < 1:
-                marks.setdefault("began", sum(used.values()))
-                marks["first"] = sum(used.values())
-            client.pump(client.now() + 0.1)
+            if status.state == "preparing":
+                preparing_s = sum(used.values())
+            client.pump(client.now() + 0.5)
         assert status.state == FINISHED, status.line
         status, history = job.status(), job.history()
 
@@ -67,12 +66,15 @@ def measure(source: Path, folder: Path) -> dict[str, float]:
     parts = {task.slot: features(task.node, task.slot) for task in status.tasks}
     test = parts.pop(-1)
     central = LogisticRegressionCV(max_iter=2000).fit(*map(np.concatenate, zip(*parts.values(), strict=True)))
+    seconds = np.diff([each["wall_s"] for each in history], prepend=0).tolist()
     return {
         "accuracy": status.metrics["accuracy"],
         "central_accuracy": central.score(*test),
         "round_bytes": (history[-1]["bytes"] - history[0]["bytes"]) / (len(history) - 1),
-        "first_round_cpu_s": marks["first"] - marks["began"],
-        "all_later_rounds_cpu_s": sum(used.values()) - marks["first"],
+        "all_rounds_cpu_s": sum(used.values()) - preparing_s,
+        "first_round_s": seconds[0],
+        "second_round_s": seconds[1],
+        "longest_later_round_s": max(seconds[2:]),
     }
 
 

@@ -11,11 +11,13 @@ from typing import Any
 
 import numpy as np
 
+from bench.lazy_data import photo
 from bench.serving.served import memory_mb, result_of
 from fog_common.wire.serving import MAX_BATCH, Export
 from fog_learning.core.costs.demands import SERVING_BYTES
 from fog_learning.models import MODELS
 from fog_learning.serving.inference.arrays import array_tensor
+from fog_learning.serving.inference.messages import InferTensor, packed_bytes
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import LocalFleet
 from foglearn.following import until_answering
@@ -37,11 +39,12 @@ def serving(source: Path | bytes, **keys: Any) -> Iterator[tuple[Client, Export,
 
 
 def estimates_and_peaks(source: Path | bytes) -> dict[int, tuple[float, float]]:
-    """Rows of the largest batch so far -> both in MB. Each size runs twice."""
-    with serving(source, deadline_s=600, queue_mb=32) as (client, export, pid, _):
+    """Rows of the largest batch so far -> both in MB. Each size runs twice, with JPEGs if the model takes them."""
+    with serving(source, deadline_s=600) as (client, export, pid, _):
         model, spec, found = InferenceClient(client, "model"), export.signature.inputs[0], {}
         for rows in (4, 4, MAX_BATCH, MAX_BATCH):
-            model.infer([array_tensor(spec, np.ones(spec.sized(rows, 1), np.float32))], deadline_s=600)
+            photos = InferTensor(spec.name, "BYTES", (rows,), packed_bytes([photo(640, 480)] * rows))
+            model.infer([photos if export.signature.image else array_tensor(spec, np.ones(spec.sized(rows, 1), np.float32))], deadline_s=600)
             found[rows] = (SERVING_BYTES + export.session_bytes(rows)) / 1e6, memory_mb(pid)["value"]
     return found
 

@@ -29,7 +29,7 @@ def asked_media(place: Path, columns: Columns, image: ImageInput | None, text: T
         if text is not None and place.suffix.lower() == ".txt":
             return _lines(place)
         if text is not None and place.suffix.lower() != ".json" and table_suffix(place):
-            return _column(place, replace(columns, features=(text.column,), kinds=((text.column, "word"),)))
+            return _column(place, replace(columns, features=(text.column,)))
     except OSError as error:
         raise ConfigError(f"{place} cannot be read: {error.strerror}") from None
     return None
@@ -49,11 +49,13 @@ def _lines(file: Path) -> Asked:
 
 def _column(file: Path, columns: Columns) -> Asked:
     source, (name,) = opened([file], columns), columns.features
-    if name not in (places := named_places(file, source.names)):
+    places = named_places(file, source.names)
+    name = next((each for each in (name, *places) if each in places and each.casefold() == name.casefold()), name)
+    if name not in places:
         raise ConfigError(f"{file} has no column {name}, which holds the model's text (found: {listed(places)}); a .txt file has a text on each line")
     label = columns.label or next((each for each in places if each.lower() in LABEL_COLUMNS), "")
     choice = Choice(places.get(label), {name: places[name]}, id=places.get(id_column(file, places, label, columns) or ""))
-    table = read_chosen(source, choice, columns)
+    table = read_chosen(source, choice, replace(columns, kinds=((name, "word"),)))
     if "" in (texts := texts_of(table.columns[places[name]])):
         raise ConfigError(f"{table.where(texts.index(''))}, column {name}: the text is missing; complete or remove the row")
     asked = Asked(np.array(texts, object), () if choice.id is None else texts_of(table.columns[choice.id]), notes=table.notes)

@@ -48,8 +48,11 @@ def show(
     ] = None,
 ) -> None:
     """Show each block of a model with its output shape, parameters, forward FLOPs and activation bytes per example."""
-    from fog_learning.models import MODELS, resolve_model
+    from fog_common.errors import ConfigError
+    from fog_learning.models import MODELS, NAMED, resolve_model
 
+    if name in NAMED:
+        raise ConfigError(f"model {name} has no blocks to show, since its source decides them; see `fogctl docs {name}`")
     own = ":" in name
     section = {"import": name, "arguments": _settings(set_ or [])} if own else {"name": name, **_settings(set_ or [])}
     spec = resolve_model(section, _shape(input_) if input_ is not None else MODELS[name].example if name in MODELS else (1, 28, 28), classes)

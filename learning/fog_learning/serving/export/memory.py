@@ -14,12 +14,12 @@ from fog_common.wire.serving import SessionMemory, Signature
 from fog_learning.serving.export.graph import all_nodes
 from fog_learning.serving.inference.checks import ITEM_BYTES
 
-LOAD_COPIES: Final = 2.2
+LOAD_COPIES: Final = 2.15
 """While a session opens it holds so many of the file (read, parsed), and so many of the constants (plain, packed)."""
-ARENA_FACTOR: Final = 1.6
+ARENA_FACTOR: Final = 1.7
 """The runtime takes so much more than the live tensors: its operators have workspaces, and it reuses a buffer only for the same size."""
-INPUT_COPIES: Final = 3
-"""Of a row outside the runtime: as it came, as a tensor, and in the batch."""
+INPUT_COPIES: Final = 5
+"""Of a row outside the runtime: in frames, in the request, for its digest, and in the batch."""
 TOKENIZER_COPIES: Final = 30
 """A tokenizer's tables, over the size of its JSON."""
 FUSED: Final = ("Relu", "Clip", "Add", "BatchNormalization")
