@@ -123,7 +123,7 @@ nav:
           - results/scale.md
           - results/fault-tolerance.md
           - results/serving.md
-          - results/photos.md
+          - results/photo-costs.md
           - results/split-inference-costs.md
           - results/placement-accuracy.md
           - results/time-series.md

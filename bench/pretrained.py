@@ -73,8 +73,7 @@ def measure(source: Path, folder: Path) -> dict[str, float]:
         "round_bytes": (history[-1]["bytes"] - history[0]["bytes"]) / (len(history) - 1),
         "all_rounds_cpu_s": sum(used.values()) - preparing_s,
         "first_round_s": seconds[0],
-        "second_round_s": seconds[1],
-        "longest_later_round_s": max(seconds[2:]),
+        "longest_later_round_s": max(seconds[1:]),
     }
 
 

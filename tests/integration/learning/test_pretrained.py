@@ -84,6 +84,14 @@ def test_features_are_computed_once_even_across_a_restart_unless_images_are_augm
     assert counts == computed and torch.equal(results[1]["head.linear.weight"], results[2]["head.linear.weight"])
 
 
+def test_the_first_round_also_computes_the_features_for_evaluations(home, monkeypatch):
+    backend = TorchBackend(job_from(with_base(job(home / "vit", evaluation={"where": "federated"}))), {"t": 0}, 1)
+    assert backend.preflight() == []
+    trained, _ = backend.run("train", "t", {"weights": backend.models.first_weights()}, {"steps": 1})
+    monkeypatch.setattr(network.Backbone, "forward", lambda *_: pytest.fail("the base ran again"))
+    assert backend.run("evaluate_local", "t", trained, {})[1]["examples"] == 5
+
+
 def test_a_damaged_cache_of_features_stops_nothing(home, tmp_path):
     (tmp_path / "cache").write_text("not a database" * 100)
     assert TorchBackend(job_from(with_base(job(home / "vit"))), {"t": 0}, 1, feature_cache=tmp_path / "cache").preflight() == []

@@ -42,8 +42,9 @@ def live_bytes(graph: GraphProto, sizes: Mapping[str, int]) -> int:
     last |= {info.name: len(graph.node) for info in graph.output}
     convolved = {name for _, node in steps if node.op_type == "Conv" for name in node.output}
     for step, node in steps:
-        if node.op_type in FUSED and (reused := next((name for name in node.input if name in convolved and last[name] == step), "")):
-            last[reused] = step - 1
+        if node.op_type in FUSED and (ending := [name for name in dict.fromkeys(node.input) if name in convolved and last[name] == step]):
+            reused, *later = sorted(ending, key=first.__getitem__)
+            last |= {reused: step - 1} | {name: first[name] - 1 for name in later}  # a convolution adds into a skip connection's buffer
             convolved.update(node.output)
     changes = Counter[int]()
     for name, size in sizes.items():

@@ -189,6 +189,12 @@ class FileRows:
         """The rows of `data.public`, which the job must have. All have the label 0."""
         return self._part("public", -1)
 
+    def read_ahead(self) -> None:
+        """Read the rows that are kept here for evaluations, for a reader that remembers them."""
+        for (part, _), rows in self._rows.items():
+            if part in ("held", "test"):
+                rows.stored(slice(None))
+
     def test_count(self) -> int:
         """Rows of the test part, in all views."""
         return self._known()[2] * max(1, len(self._job.data.views))

@@ -76,7 +76,8 @@ class TorchBackend:
         self.allow_models, self._evaluates = allow_models, evaluates
         self._device = Device(job, device or "")
         read = reader_for(section := pretrained_of(job.model), weights or {}, read)
-        if section is not None and section.train == "head":
+        self._features_due = section is not None and section.train == "head"
+        if section is not None and self._features_due:
             from fog_learning.training.backends.pretrained_features import FeatureExtractor
 
             read = partial(FeatureExtractor(section, weights or {}, self._device, feature_cache).dataset, read)
@@ -145,6 +146,9 @@ class TorchBackend:
 
         Values that are no dicts, the `argument` and the `result` pass as they are.
         """
+        if self._features_due and op != "init":  # in the first round, so that no later one is slow and misses a deadline
+            self._features_due = False
+            self.rows.main.read_ahead()
         row, backend = self._method.op(op), self.of(numbers.get(GROUP, ""))
         inputs = {name: as_weights(value) if isinstance(value, Arrays) else value for name, value in inputs.items()}
         if row.engine != "plain":
