@@ -180,7 +180,8 @@ def served_model(card: ModelCard, inputs: Inputs) -> tuple[ModelSpec, Inputs]:
     """The model of a result, and its inputs. A pretrained one includes its base, even if the job has trained on features."""
     spec = resolve_model(card.model, inputs.shape, card.outputs)
     if (section := pretrained_of(card.model)) is None:
-        return spec, inputs
+        partial_view = inputs.image and inputs.image.shape != inputs.shape  # it has some of the channels only
+        return spec, replace(inputs, image=msgspec.UNSET) if partial_view else inputs
     text = msgspec.UNSET if section.pinned.image else TextInput(section.max_tokens, inputs.text.column if inputs.text else "")
     return whole_spec(section, spec.classes), replace(inputs, shape=section.raw_shape, image=section.pinned.image or msgspec.UNSET, text=text)
 

@@ -12,6 +12,10 @@ from PIL import Image
 from fog_agent.devices.forms import form_of
 from fog_agent.http.errors import HttpError
 from fog_agent.worker import hosting
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.inputs import Inputs
+from fog_common.wire.media import ImageInput
+from fog_learning.core.model_card import served_model
 from fog_learning.serving.export.files import checked_file
 from fog_learning.serving.export.graph import GraphWriter, rows_info
 from fog_learning.serving.export.screening import screen
@@ -83,3 +87,9 @@ def test_a_model_of_numbers_says_that_it_takes_no_photo():
 
 def test_the_memory_of_a_row_does_not_grow_with_the_depth_of_a_chain():
     assert screen(echo((100,), depth=2))[1] == screen(echo((100,), depth=50))[1] == 2 * 400
+
+
+@pytest.mark.parametrize(("channels", "takes_files"), [(3, True), (1, False)])
+def test_a_model_that_saw_one_channel_of_colour_photos_takes_no_files(channels, takes_files):
+    inputs = Inputs((channels, 4, 4), image=ImageInput((4, 4)))
+    assert bool(served_model(ModelCard(job="a", model={"name": "mlp"}, outputs=2), inputs)[1].image) == takes_files
