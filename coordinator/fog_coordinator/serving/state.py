@@ -88,7 +88,7 @@ class Serving(Struct):
             peak, parts = served.export.session_bytes(rows), served.export.memory
             extra = int(memory.extra_bytes) if served.version == memory.version else 0
             answering = min(peak, parts.held_bytes + rows * parts.row_bytes) if parts else peak
-            return max(0, peak + extra + min(answering, peak + extra))
+            return max(0, peak + extra + min(answering + max(0, extra), peak + extra))
 
         return max(map(both, self.held))
 
