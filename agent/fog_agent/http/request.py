@@ -131,6 +131,8 @@ class PostedRequest(Struct, frozen=True, gc=False):
 
 _REQUEST: Final = msgspec.json.Decoder(_Request)
 _OBJECT: Final = re.compile(rb"(\xef\xbb\xbf)?\s*\{")
+_LIST: Final = re.compile(rb'(\xef\xbb\xbf)?\s*\[\s*["{].*["}]\s*\]\s*', re.DOTALL)
+"""Several texts, which must not be answered as one. A line of a log may begin with a bracket, too."""
 _NO_DATA: Final = (Raw(), Raw(b"null"))
 _SHAPE: Final = msgspec.json.Decoder(Dims)
 _DATATYPES: Final[dict[str, Datatype]] = {name: name for name in ITEM_BYTES}
@@ -145,6 +147,8 @@ def parse_request(
     HttpError (400, 413) without a value of a tensor in it.
     """
     if json_length is None and signature is not None and not _OBJECT.match(body) and (signature.takes_media or body.startswith(IMAGE_STARTS)):
+        if _LIST.fullmatch(body):
+            raise _bad('the body is a JSON list; send {"inputs": [{"name": "input", "datatype": "BYTES", "shape": [N], "data": THAT_LIST}]}')
         return PostedRequest((media_tensor(body, signature),), "", {}, {}, False, 0.0)
     if json_length is not None and not (json_length.isdigit() and len(json_length) < 20 and 0 < int(json_length) <= len(body)):
         raise _bad(f"{JSON_LENGTH} must be the length of the JSON with which the body of {len(body)} bytes begins")

@@ -188,9 +188,8 @@ def unfit_for(node: Node, served: ServedVersion, job: Job) -> Refusal | None:
     """A node of a serving job cannot load this version beside the one that answers."""
     memory = job.serving.memory.get(node.node) if job.serving is not None else None
     rows = (memory.max_batch if memory else 0) or job.max_batch
-    need = served.export.session_bytes(rows) - (
-        job.serving.active.export.session_bytes(rows) if job.serving is not None else 0
-    )  # the rest is kept for it
+    kept = job.serving.active.export.session_bytes(rows) if job.serving is not None else 0
+    need = served.export.session_bytes(rows) - kept
     cut = job.serving is not None and job.serving.is_cut  # the node gets what fits
     return _unsuited(node, served) or (None if node.free_bytes is None or cut else _too_little(need, node.free_bytes))
 

@@ -16,7 +16,7 @@ from fog_learning.data.arrays import check_room, holds, memory_bytes
 from fog_learning.data.augment import augmented
 from fog_learning.data.base import Columns, DataError, Unclear
 from fog_learning.data.lazy import LARGE_BYTES, LazyRows
-from fog_learning.data.pixels import GREY, MOST_PIXELS, BadImage, fitted, opened, reduced, upright
+from fog_learning.data.pixels import GREY, MOST_PIXELS, BadImage, fitted, odd_exif_ignored, opened, reduced, upright
 
 log = logging.getLogger(__name__)
 Array = np.ndarray[Any, Any]
@@ -91,7 +91,10 @@ class ImageRows:
 
                 width, height = image.size
                 reduced(image, ImageInput(DEFAULT_SIZE))
-                if Image.getexif(image).get(ORIENTATION) in (5, 6, 7, 8):  # the method of a PNG would decode it
+                turned = False
+                with odd_exif_ignored():
+                    turned = Image.getexif(image).get(ORIENTATION) in (5, 6, 7, 8)  # the method of a PNG would decode it
+                if turned:
                     width, height = upright(image)[0].size if image.format == "TIFF" else (height, width)  # some releases turn a TIFF themselves
                 return (height, width), image.mode
         except BadImage as error:

@@ -82,6 +82,7 @@ def _pillow() -> Any:
     except ImportError:
         raise DataError("images need the package pillow; pip install pillow") from None
     warnings.filterwarnings("ignore", category=Image.DecompressionBombWarning)  # MOST_PIXELS takes its place
+    warnings.filterwarnings("ignore", category=UserWarning, module="PIL.TiffImagePlugin")  # of odd EXIF tags, without the file's name
     with suppress(ImportError):
         __import__("pillow_heif").register_heif_opener()
     return Image
@@ -100,11 +101,24 @@ def _unknown(file: BinaryIO, formats: Sequence[str] | None) -> str:
     return "is empty" if not start else f"is not a {' or '.join(formats)} image" if formats else "is not an image"
 
 
+@contextmanager
+def odd_exif_ignored() -> Iterator[None]:
+    """Cameras and editors write tags that Pillow cannot read or write, beside pixels that are fine."""
+    try:
+        yield
+    except MemoryError:
+        raise
+    except Exception:
+        return
+
+
 def upright(image: Image) -> tuple[Image, bool]:
     """Decode an image, turn it as its EXIF data say and make it opaque. Also returns whether a part was transparent."""
     from PIL import Image, ImageOps
 
-    ImageOps.exif_transpose(image, in_place=True)
+    image.load()
+    with odd_exif_ignored():  # Pillow turns the image before it rewrites the other tags
+        ImageOps.exif_transpose(image, in_place=True)
     if image.mode in GREY or not image.has_transparency_data:
         return image, False
     image = image.convert("RGBA")

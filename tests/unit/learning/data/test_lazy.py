@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import struct
 
 import numpy as np
 import pytest
@@ -43,6 +44,18 @@ def test_a_wide_image_is_fitted_after_it_is_turned_upright(fit, rows):
 def test_every_mode_gives_the_same_grey(mode, kind):
     image = Image.new(mode, (9, 7), 102 * 257) if mode == "I;16" else Image.new("RGB", (9, 7), (102,) * 3).convert(mode)
     assert np.array_equal(decoded(encoded(image, kind), ImageInput((4, 4))), np.full((3, 4, 4), 102))
+
+
+@pytest.mark.parametrize("suffix", ["jpg", "png"])
+@pytest.mark.parametrize(("start", "size"), [(b"II*", (8, 4)), (b"junk", (4, 8))])
+def test_odd_exif_data_cost_no_photo(tmp_path, suffix, start, size):
+    turned, resolution_as_text = (0x112, 3, 1, b"\6"), (0x11A, 2, 3, b"72")
+    exif = struct.pack("<6s4sIH HHI4s HHI4s 4x", b"Exif", start, 8, 2, *turned, *resolution_as_text)
+    for name in "ab":
+        (tmp_path / name).mkdir()
+        Image.fromarray(np.array([[0] * 4 + [255] * 4] * 4, np.uint8)).save(tmp_path / name / f"1.{suffix}", exif=exif, dpi=(72, 72))
+    pixels = read(tmp_path, broken="refuse").train_x[0, 0]
+    assert pixels.shape == size and (pixels[-1, 0] > 128) == (size == (8, 4))
 
 
 def test_a_large_jpeg_is_decoded_at_a_fraction_of_its_size():

@@ -79,6 +79,13 @@ def test_a_text_is_tokenised_and_cut():
     assert (values(short), values(long), empty.why) == ([1, 2, 0, -1], [1] * 4, "text 1 is empty") and "not UTF-8" in latin.why
 
 
+def test_a_json_list_is_not_taken_for_one_text():
+    worker, request = serving(echo((4,), text={"max_tokens": 4}, tokenizer=TOKENIZER))
+    assert values(worker.reply(request(b"[pump]"))) == [0, 1, 0, -1]
+    with pytest.raises(HttpError, match="a JSON list"):
+        request(b'["pump", "pump"]\n')
+
+
 def test_a_model_of_numbers_says_that_it_takes_no_photo():
     assert not checked_file(echo((3,), **IMAGE)).export.signature.takes_media
     with pytest.raises(HttpError, match="not trained on image files"):
