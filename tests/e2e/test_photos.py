@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from bench.attacks.someone import Someone
 
 import foglearn
 from support.example_projects import fogctl, operated_fleet
@@ -35,11 +36,15 @@ def test_photos_on_the_nodes_become_a_model_that_answers_a_jpeg(tmp_path, capsys
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     with operated_fleet(tmp_path / "fleet") as (fleet, _), foglearn.connect() as api:
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "operator"))  # the nodes have only the registry
+        fogctl(capsys, "device", "add", "cam-1", "--site", "home")
         model = trained(tmp_path, capsys, "parts", {"name": "pretrained", "source": "tiny", "classes": 3}, data)
         assert "1 file (red/half.jpg), which is truncated" in json.dumps(fogctl(capsys, "job", "logs", "parts"))
         check_photos(url := served(capsys, "parts"), model, photo)
         tensor = http.InferInput("input", [2], "BYTES").set_data_from_numpy(np.array([photo.read_bytes()] * 2, object))
         assert http.InferenceServerClient(url.split("/")[2]).infer("parts", [tensor]).as_numpy("class").tolist() == [b"red"] * 2
+        with Someone(fleet.broker_config, "cam-1", "", filters=["fog/v1/main/+/home/cam-1/+/answer~parts"]) as camera:
+            camera.say("fog/v1/main/d2d/home/agent-1/cam-1/infer~parts", photo.read_bytes())
+            assert json.loads(camera.first("a reply", lambda _: True).payload)["outputs"][1]["data"] == ["red"]
         found = fogctl(capsys, "infer", "parts", photos)
         assert (found["rows"], found["accuracy"]) == (30, 1) and "half.jpg" in found["notes"][0]
         assert api.infer("parts", [photo, (photos / "blue/blue-0.jpg").read_bytes()]).labels == ["red", "blue"]

@@ -25,6 +25,7 @@ from fog_common.wire.devices import DeviceTable
 from fog_common.wire.parts import smallest
 from fog_common.wire.serving import Signature
 from fog_common.wire.text import printable
+from fog_learning.serving.inference.checks import IMAGE_STARTS
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, tensor_bytes
 
 MESSAGE_BYTES: Final = 1_000_000
@@ -67,7 +68,8 @@ class DeviceDoor:
         form, offering = form_of(payload), self._host.offering
         try:
             if len(payload) > MESSAGE_BYTES:
-                raise HttpError("too_large", f"the message has {len(payload)} bytes, at most {MESSAGE_BYTES} are accepted; send fewer samples")
+                remedy = "scale the image down, or send it by HTTP" if payload.startswith(IMAGE_STARTS) else "send fewer samples"
+                raise HttpError("too_large", f"the message has {len(payload)} bytes, at most {MESSAGE_BYTES} are accepted; {remedy}")
             if not offering.answering:
                 raise HttpError("not_ready", "the model is not loaded on this node; try again later, or ask another one")
             if self._waiting[user] >= OPEN_EACH:

@@ -120,7 +120,10 @@ class RequestBody:
 
     def _check(self, size_bytes: int) -> None:
         if size_bytes > self._limit_bytes:
-            raise HttpError("too_large", f"the body is longer than {self._config.max_body_mb:g} MB (http.max_body_mb); send fewer samples at a time")
+            raise HttpError(
+                "too_large",
+                f"the body is longer than {self._config.max_body_mb:g} MB (http.max_body_mb); send fewer samples at a time, or a smaller image",
+            )
 
 
 def _full() -> HttpError:
