@@ -28,3 +28,5 @@ class TableFormat(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     """The spelling of timestamps in the codes of `strptime`, such as `%Y%m%d %H%M`, for one that is not recognised."""
     not_missing: tuple[str, ...] = ()
     """Words such as `NA` that are real classes, ids or values of a column of words, and do not mark a missing value. Letter case is ignored."""
+    multiline: bool = False
+    """Whether a quoted field over several lines is one text even if its lines look like rows. Otherwise that is refused as a stray quote."""

@@ -5,9 +5,10 @@ from __future__ import annotations
 import csv
 import re
 from array import array
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import closing
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import closing, suppress
 from copy import copy
+from functools import cache, partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import Final
@@ -17,7 +18,7 @@ import pyarrow as pa
 from pyarrow import compute
 from pyarrow import csv as arrow_csv
 
-from fog_learning.data.errors import DataError
+from fog_learning.data.errors import DataError, Unclear
 from fog_learning.data.table_reader import source
 from fog_learning.data.table_reader.arrays import ARROW_MARKS, strings
 from fog_learning.data.table_reader.layout import Row, filled, find_layout, is_comment, usual_width
@@ -119,7 +120,7 @@ class Delimited(Source):
     """A file of text with a row on each line."""
 
     def __init__(self, file: Path, format: TableFormat, expected: Collection[str]) -> None:
-        self.file, self.where, self._encoding = file, str(file), format.encoding
+        self.file, self.where, self._encoding, self._multiline = file, str(file), format.encoding, format.multiline
         lines, skipped, notes = self._head(format.skip_rows or 0), format.skip_rows or 0, []
         separator = _NAMED.get(format.separator or "", format.separator)
         if said := _SEP_LINE.fullmatch(lines[0]) if lines else None:
@@ -233,10 +234,11 @@ class Delimited(Source):
             if "\0" in text:
                 findings.notes.append("NUL bytes, as a power loss leaves them, are left out")
         rows, open_line, open_text = [], 0, ""
+        cells = cache(partial(self._cells, lines))
         try:
             for row, used in split(lines, line, self._separator):
-                if used > 1:
-                    self._check_quotes(row, lines[row.line - line : row.line - line + used])
+                if used > 1 and not self._multiline:
+                    self._check_quotes(row, lines[row.line - line : row.line - line + used], cells)
                 if not self._layout.left_out(self.where, row, findings.left_out):
                     rows.append(row)
         except OpenQuote as quote:
@@ -244,18 +246,41 @@ class Delimited(Source):
         columns = [strings([row.fields[at] for row in rows]) for at in places]
         return Batch(array("q", [row.line for row in rows]), columns), open_line, open_text
 
-    def _check_quotes(self, row: Row, lines: list[str]) -> None:
-        """DataError if the lines that quotes have joined into one row are rows by themselves."""
+    def _fields(self, line: str) -> list[str]:
+        """As if quotes meant nothing."""
+        return [field.strip(' "') for field in line.split(None if self._separator == SPACE else self._separator)]
+
+    def _cells(self, lines: list[str]) -> set[tuple[int, str]]:
+        """(place, text) of the fields that do not span lines."""
+        cells: set[tuple[int, str]] = set()
+        with suppress(OpenQuote):
+            for row, _ in split(lines, 1, self._separator):
+                cells.update((at, text) for at, field in enumerate(row.fields) if "\n" not in field and (text := field.strip()))
+        return cells
+
+    def _check_quotes(self, row: Row, lines: list[str], cells: Callable[[], set[tuple[int, str]]]) -> None:
+        """Unclear if the lines that quotes have joined into one row are rows by themselves. cells: those of the block.
+
+        Sentences hold separators too. So most of the lines must have the table's numbers, or the quotes must enclose a value of another row.
+        """
         layout = self._layout
-        first, *others = (line.split(None if self._separator == SPACE else self._separator) for line in lines)
-        whole = [fields for fields in others if len(fields) >= len(self.names)]
+
+        def has_numbers(fields: list[str]) -> bool:
+            fits = len(fields) >= len(self.names) and (len(fields) <= layout.width or len(layout.numbers) > 1)
+            texts = [fields[at] for at in layout.numbers] if fits else []
+            return any(map(is_number, texts)) and all(is_number(text) or is_missing(text) for text in texts)
+
+        parted = [self._fields(line) for line in lines if line.strip()]
         if layout.numbers:
-            texts = ([fields[at].strip(' "') for at in layout.numbers] for fields in whole)
-            swallowed = any(any(map(is_number, each)) and all(is_number(text) or is_missing(text) for text in each) for each in texts)
+            numbered = list(map(has_numbers, parted))
+            swallowed = 2 * sum(numbered) > len(parted) or (len(layout.numbers) > 1 and any(numbered[1:-1]))
         else:
-            swallowed = len(self.names) > 1 and all(len(fields) == layout.width for fields in others)
-        if swallowed and len(first) >= len(self.names):
-            raise DataError(
-                f'{self.file}, line {row.line}: a quote (") is opened and not closed before line {row.line + len(others)}, so it swallows rows; '
-                "close or remove it"
+            quoted = next(at for at, field in enumerate(row.fields) if "\n" in field)
+            first, *middle, last = ([*enumerate(fields)] for fields in parted)
+            enclosed = chain(first[quoted:], *middle, last[: quoted + 1])
+            swallowed = len(self.names) > 1 and all(len(fields) == layout.width for fields in parted[1:]) and not cells().isdisjoint(enclosed)
+        if swallowed and len(parted[0]) >= len(self.names):
+            raise Unclear(
+                f'{self.file}, line {row.line}: a quote (") is opened and not closed before line {row.line + len(lines) - 1}, so it swallows rows; '
+                "close or remove it, or if these lines are one text, set data.format.multiline: true"
             )

@@ -142,6 +142,20 @@ def test_a_broken_file_is_refused_with_its_line(read: Any, content: str | bytes,
         read(content)
 
 
+@pytest.mark.parametrize("labels", [("ham", "spam"), (0, 1)])
+@pytest.mark.parametrize("row", ["{text},{label}\n", "{label},{text}\n"])
+def test_a_text_over_several_lines_is_told_from_rows_between_stray_quotes(read: Any, row: str, labels: tuple[Any, Any]):
+    def table(*texts: str) -> str:
+        return row.format(text="text", label="label") + "".join(row.format(text=text, label=labels[at % 2]) for at, text in enumerate(texts))
+
+    texts = ["fine", "Hello,\nit leaks", "It hums, then\nstops", "It hums\nand, later\n\nstops", "Hi\nyes, it does", "2,000,000 turns\nso far"]
+    assert read(table(*(f'"{text}"' for text in texts)))[0]["text"] == texts
+    stray = table("fine", "loud", '"hot', 'a pipe of 5"', "dry")
+    with pytest.raises(Unclear, match=r"line 4: a quote .* data\.format\.multiline"):
+        read(stray)
+    assert len(read(stray, multiline=True)[0]["text"]) == 4
+
+
 def test_a_whole_last_line_with_an_odd_value_is_read(read: Any):
     assert read(HEADER + ROWS + "18.5,17,worn b\n")[0]["label"][-1] == "worn b"
 
