@@ -278,7 +278,8 @@ class Delimited(Source):
             quoted = next(at for at, field in enumerate(row.fields) if "\n" in field)
             first, *middle, last = ([*enumerate(fields)] for fields in parted)
             enclosed = chain(first[quoted:], *middle, last[: quoted + 1])
-            swallowed = len(self.names) > 1 and all(len(fields) == layout.width for fields in parted[1:]) and not cells().isdisjoint(enclosed)
+            all_rows = len(parted) == len(lines) and all(len(fields) == layout.width for fields in parted[1:])
+            swallowed = len(self.names) > 1 and all_rows and not cells().isdisjoint(enclosed)
         if swallowed and len(parted[0]) >= len(self.names):
             raise Unclear(
                 f'{self.file}, line {row.line}: a quote (") is opened and not closed before line {row.line + len(lines) - 1}, so it swallows rows; '

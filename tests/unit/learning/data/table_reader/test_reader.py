@@ -149,6 +149,7 @@ def test_a_text_over_several_lines_is_told_from_rows_between_stray_quotes(read: 
         return row.format(text="text", label="label") + "".join(row.format(text=text, label=labels[at % 2]) for at, text in enumerate(texts))
 
     texts = ["fine", "Hello,\nit leaks", "It hums, then\nstops", "It hums\nand, later\n\nstops", "Hi\nyes, it does", "2,000,000 turns\nso far"]
+    texts.append("Hello, all\n\nfine")
     assert read(table(*(f'"{text}"' for text in texts)))[0]["text"] == texts
     stray = table("fine", "loud", '"hot', 'a pipe of 5"', "dry")
     with pytest.raises(Unclear, match=r"line 4: a quote .* data\.format\.multiline"):
