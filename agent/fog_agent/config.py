@@ -112,6 +112,9 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     memory_mb: Annotated[int, Meta(ge=0)] = 0
     """The memory limit of all workers together, in MB. A job that needs more waits or is refused, and a worker that uses more is stopped. `0`
     means no limit."""
+    sd_card: bool | None = None
+    """Whether `state_dir` is on flash memory that wears out. Such a node is the last choice for replicas. If this is left out, SD cards and eMMC
+    are detected; set it for a USB stick, or in a container that hides the device."""
     duty: Annotated[float, Meta(gt=0, le=1)] = 1.0
     """The fraction of the time in which a worker may compute. The worker pauses after each op, which leaves the machine free for other work."""
     shares_machine: bool = False

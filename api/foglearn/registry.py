@@ -98,7 +98,7 @@ class Registry:
             NAME:N. A file that is a version of this model already keeps its number.
 
         Raises:
-            ConfigError: The file cannot be read, has more than 2 GiB, or fails the check.
+            ConfigError: The file cannot be read, is too large, or fails the check.
         """
         path = Path(file).expanduser()
         if weights or is_base(path):
@@ -358,12 +358,12 @@ def _scale(version: ModelVersion, node: str) -> Scale | None:
 
 def _pull_source(client: Client, version: ModelVersion, path: Path) -> Path:
     """The weights of a job get their card; a pushed file stays as it is."""
-    from fog_learning.serving.results.result_file import check_replaceable
+    from fog_learning.serving.results.result_file import check_replaceable, mapped
 
     check_replaceable(path)
     download(client, version.source, path)
     if version.job:
-        write_whole(path, *described(memoryview(path.read_bytes()), version.card))
+        write_whole(path, *described(mapped(path), version.card))
     return path
 
 

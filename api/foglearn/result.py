@@ -12,8 +12,9 @@ from typing import Any
 
 import msgspec
 
+from fog_common.buffers import is_large, map_file, pieces
 from fog_common.errors import ConfigError, WireError
-from fog_common.files.store import MemoryFiles
+from fog_common.files.folder import FileFolder
 from fog_common.formats import FORMAT
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import JobResult, ModelCard
@@ -26,7 +27,7 @@ from foglearn.files import fetch_into
 
 
 class Result:
-    """The model and metrics of a job that has ended, from `Job.result` or `Run.result`. It is held in memory and needs no connection.
+    """The model and metrics of a job that has ended, from `Job.result` or `Run.result`. It needs no connection.
 
     Attributes:
         job: The job's name.
@@ -82,7 +83,8 @@ class Result:
 
 def download_result(client: Client, job: str, round_: str = "", project: str = "") -> Result:
     """Errors as of `fetch`."""
-    return Result(client.ask(FetchResult(job, round_)), partial(_weights, client), project)
+    with tempfile.TemporaryDirectory(prefix="foglearn-") as folder:
+        return Result(client.ask(FetchResult(job, round_)), partial(_weights, client, Path(folder)), project)
 
 
 def fetch(client: Client, job: str, folder: Path, round_: str = "") -> dict[str, Any]:
@@ -91,7 +93,7 @@ def fetch(client: Client, job: str, folder: Path, round_: str = "") -> dict[str,
     Errors of the coordinator (JobFailed, ConfigError …); TimedOut if the weights stop coming.
     """
     check_folder(folder)
-    return write_result(client.ask(FetchResult(job, round_)), partial(_weights, client), folder)
+    return write_result(client.ask(FetchResult(job, round_)), partial(_weights, client, folder), folder)
 
 
 def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Path) -> dict[str, Any]:
@@ -145,10 +147,13 @@ def _write_own(body: JobResult, read: Callable[[str], memoryview], shared: memor
     return {"own_models": {node: str(path) for node, path in paths.items()}, "without_model": missing}
 
 
-def _weights(client: Client, digest: str) -> memoryview:
-    store = MemoryFiles()
+def _weights(client: Client, folder: Path, digest: str) -> memoryview:
+    """Download a stored file into the folder, where a later try finds what has come, and map it. The whole file keeps no name."""
+    store = FileFolder(folder)
     fetch_into(client, digest, store)
-    return memoryview(store.contents[digest])
+    with store.path(digest).open("rb") as file:
+        store.delete(digest)
+        return map_file(file) if is_large(os.fstat(file.fileno()).st_size) else memoryview(file.read())
 
 
 def check_folder(folder: Path) -> None:
@@ -172,7 +177,7 @@ def write_whole(path: Path, *parts: bytes | memoryview) -> None:
     draft = path.with_name(path.name + ".part")
     with open(draft, "wb") as file:
         for part in parts:
-            file.write(part)
+            file.writelines(pieces(part))
         file.flush()
         os.fsync(file.fileno())
     draft.replace(path)

@@ -17,6 +17,7 @@ from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, Recei
 from fog_common.errors import TooLarge, WireError
 from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.sealing.sealer import Sealer
+from fog_common.transfer.blobs import Space
 from fog_common.wire import topics
 from fog_common.wire.data_stats import StatsAnswer
 from fog_common.wire.enrolment import EnrolRequest
@@ -86,7 +87,7 @@ def filters(fleet: str) -> tuple[str, ...]:
 class Exchange:
     """Owns the letters; the core belongs to the shell."""
 
-    def __init__(self, fleet: str, core: Core, boots: int, publish: Callable[[str, bytes], None]) -> None:
+    def __init__(self, fleet: str, core: Core, boots: int, publish: Callable[[str, bytes], None], space: Space | None = None) -> None:
         """boots: grows with every start of the coordinator. publish: takes every frame of letters, as (topic, payload), for QoS 0."""
         self._core = core
         self._fleet = fleet
@@ -97,7 +98,7 @@ class Exchange:
         """Largest payload that the broker announces, in bytes; 0 = unknown."""
         self._file_limit = (0.0, 0)
         """(time until which it holds, `_longest` for frames of files)."""
-        self._letters = ResultIntake(fleet, boots, publish, self._place_of, self._sealer_of)
+        self._letters = ResultIntake(fleet, boots, publish, self._place_of, self._sealer_of, space)
         self._revoked = Strangers(core.rules.resend_s)
         """Revoked nodes that were told so lately."""
         self._out: list[Effect] = []

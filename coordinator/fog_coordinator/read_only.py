@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from fog_common.bus.base import BusEvent, Connected, Disconnected
+from fog_common.transfer.blobs import Space
 from fog_common.wire import topics
 from fog_common.wire.data_stats import StatsQuery
 from fog_common.wire.enrolment import EnrolAnswer, EnrolRequest
@@ -21,8 +22,8 @@ from fog_coordinator.state.strangers import Strangers
 
 
 class ReadOnlyExchange(Exchange):
-    def __init__(self, fleet: str, core: Core, boots: int, publish: Callable[[str, bytes], None]) -> None:
-        super().__init__(fleet, core, boots, publish)
+    def __init__(self, fleet: str, core: Core, boots: int, publish: Callable[[str, bytes], None], space: Space | None = None) -> None:
+        super().__init__(fleet, core, boots, publish, space)
         self._strangers = Strangers(core.rules.resend_s)
         self._sweep_at: float | None = None
         """None while the bus is down, when silence does not count."""

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from msgspec.structs import replace
+
 from fog_common.errors import WireError
 from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.runtime.effects import RESULT, Result, decode_result
 from fog_common.runtime.machine import Blob
 from fog_common.sealing.sealer import Sealer
-from fog_common.transfer.blobs import MemoryBlobs
+from fog_common.transfer.blobs import MemoryBlobs, Space
 from fog_common.transfer.endpoint import Address, Arrived, Endpoint, Letter, PublishFrame, TransferLimits
 from fog_common.wire import topics
 
@@ -37,7 +39,7 @@ class Mailbox:
 
 @dataclass(frozen=True, slots=True)
 class Came:
-    """A result, its blob in memory; waits for accept() or refuse()."""
+    """A result with its blobs; waits for accept() or refuse()."""
 
     mailbox: Mailbox
     letter: Letter
@@ -86,6 +88,7 @@ class ResultIntake:
         publish: Callable[[str, bytes], None],
         address_of: Callable[[str, str], tuple[str, str] | None],
         sealer_of: Callable[[str], Sealer | None] = lambda job: None,
+        space: Space | None = None,
     ) -> None:
         """boots: grows with every start of the coordinator: its incarnation as a sender.
 
@@ -94,7 +97,7 @@ class ResultIntake:
         """
         self._fleet = fleet
         self._address_of, self._sealer_of = address_of, sealer_of
-        self._boots = boots
+        self._boots, self._space = boots, space
         self._publish = publish
         self._mailboxes: dict[str, Mailbox] = {}
 
@@ -143,9 +146,11 @@ class ResultIntake:
 
     def _open(self, kind: str) -> Mailbox:
         blobs, limits = MemoryBlobs(), TransferLimits(guest_bytes=0)
+        if self._space is not None:  # which refuses what the disk cannot hold
+            limits = replace(limits, peer_bytes=4 * limits.max_blob_bytes)
         me = Address(COORDINATOR, CLOUD_SITE, "cloud", kind)
         job = kind.split("~", 1)[1]
-        endpoint = Endpoint(me, self._fleet, job, self._boots, blobs, limits, sealer=self._sealer_of(job))
+        endpoint = Endpoint(me, self._fleet, job, self._boots, blobs, limits, sealer=self._sealer_of(job), space=self._space)
         endpoint.address_of = lambda node: self._sender(kind, node)
         mailbox = self._mailboxes[kind] = Mailbox(endpoint, blobs)
         return mailbox

@@ -283,6 +283,12 @@ def node() -> Json:
             series("CPU", "percentunit", (f"fog_node_cpu_ratio{N}", "{{node}}"), top=1),
             series("Memory", "bytes", (f"fog_node_memory_used_bytes{N}", "{{node}} used"), (f"fog_node_memory_free_bytes{N}", "{{node}} free")),
             series("Free disk", "bytes", (f"fog_node_disk_free_bytes{N}", "{{node}}")),
+            series(
+                "Written to disk per day",
+                "bytes",
+                (f"86400 * rate(fog_node_disk_written_bytes_total{N}[1h])", "{{node}}"),
+                about="At the pace of the last hour. To spare SD cards, set checkpoint.every_s in the job.",
+            ),
             series("Temperature", "celsius", (f"fog_node_temperature_celsius{N}", "{{node}}")),
             series("Battery", "percentunit", (f"fog_node_battery_ratio{N}", "{{node}}"), top=1),
             series("Power", "watt", (f"fog_node_power_watts{N}", "{{node}}")),

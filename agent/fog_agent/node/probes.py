@@ -49,6 +49,7 @@ def profile(
         memory_bytes=min(total, limit) if limit and total else limit or total,
         memory_free_bytes=free,
         disk_free_bytes=disk_free_bytes(folder) or 0,
+        sd_card=on_sd_card(config, folder, root),
         arch=platform.machine(),
         python=platform.python_version(),
         version=version(),
@@ -136,6 +137,21 @@ def disk_free_bytes(folder: Path) -> int | None:
         return shutil.disk_usage(folder).free
     except OSError:
         return None
+
+
+def on_sd_card(config: AgentConfig, folder: Path, root: Path = Path("/")) -> bool:
+    """Whether the folder is on an SD card or eMMC, also through LVM or encryption, unless the configuration tells."""
+    if config.sd_card is not None:
+        return config.sd_card
+    try:
+        device = folder.stat().st_dev
+        return _is_mmc(root / f"sys/dev/block/{os.major(device)}:{os.minor(device)}")
+    except OSError:
+        return False
+
+
+def _is_mmc(device: Path) -> bool:
+    return device.resolve().name.startswith("mmcblk") or any(map(_is_mmc, device.glob("slaves/*")))
 
 
 def battery_level(root: Path = Path("/")) -> float | None:

@@ -29,7 +29,7 @@ from msgspec import Struct
 from fog_agent.config import AgentConfig
 from fog_agent.http.config import HttpConfig
 from fog_agent.node.logfile import LINE_BYTES, LogFile
-from fog_agent.node.probes import memory_bytes
+from fog_agent.node.probes import memory_bytes, on_sd_card
 from fog_agent.process.forked import Forked
 from fog_agent.supervised import exit_reason
 from fog_agent.supervisor import CANNOT_START
@@ -153,6 +153,7 @@ class Workers:
             methods=config.methods,
             chunk_bytes=config.chunk_bytes,
             memory_bytes=config.memory_mb * 1_000_000 or memory_bytes()[0],
+            sd_card=on_sd_card(config, self._folder),
             rows=config.policy.rows,
             withhold=config.policy.withhold,
             backend=config.backend,

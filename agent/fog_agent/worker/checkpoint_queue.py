@@ -46,6 +46,11 @@ class CheckpointQueue:
                 self.says, self._since, self._copy = "", None, False
         return None
 
+    def take_own(self) -> list[Persist]:
+        """The waiting checkpoints of this node's tasks, for a worker that ends."""
+        own, self._own = self._own, []
+        return own
+
     def _ready(self) -> list[Persist]:
         free = self.retry_at is None
         if free and self._copy_next and self._copies and all(own.record.task != self._copies[0].record.task for own in self._own):

@@ -14,11 +14,9 @@ from __future__ import annotations
 
 import errno
 import logging
-import mmap
 import os
 import queue
 import re
-import shutil
 import threading
 import time
 from collections.abc import Callable
@@ -27,12 +25,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from blake3 import blake3
 from msgspec import Struct
 
 from fog_agent.worker.folder import DurableFolder
 from fog_agent.worker.log_folder import LogFolder
+from fog_common.buffers import MappedFile, content_digest, map_file
 from fog_common.errors import WireError
+from fog_common.program.spill import RESERVED_BYTES, spare_disk_bytes
 from fog_common.runtime import checkpoints
 from fog_common.runtime.checkpoint_index import CheckpointIndex, kept
 from fog_common.runtime.checkpoints import Record
@@ -69,16 +68,19 @@ class CheckpointThread:
     def __init__(self, store: CheckpointStore, content: Content, on_end: Callable[[Saved | SaveRefused | SaveUnfit], None]) -> None:
         self._store, self._content, self._on_end = store, content, on_end
         self._waiting: queue.SimpleQueue[Persist | None] = queue.SimpleQueue()
+        self._thread = threading.Thread(target=self._run, name="disk", daemon=True)
 
     def start(self) -> None:
-        threading.Thread(target=self._run, name="disk", daemon=True).start()
+        self._thread.start()
 
     def put(self, persist: Persist) -> None:
         self._waiting.put(persist)
 
-    def close(self) -> None:
+    def close(self, wait: bool = False) -> None:
         """End the thread after the Saves that wait."""
         self._waiting.put(None)
+        if wait:
+            self._thread.join()
 
     def _run(self) -> None:
         while (persist := self._waiting.get()) is not None:
@@ -95,8 +97,7 @@ class CheckpointThread:
 
 log = logging.getLogger(__name__)
 
-OWN_BYTES: Final = 256 << 20
-"""Room on the disk that copies for other nodes leave free; on small disks a twentieth."""
+OWN_BYTES: Final = RESERVED_BYTES
 _BLOB: Final = re.compile(r"[0-9a-f]{64}")
 _RECORD: Final = re.compile(r"(-1|[0-9]+)\.(?:save|replica)")
 _TASK: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,95}")
@@ -118,6 +119,11 @@ class CheckpointStore:
         self._mapped: set[str] = set()  # blobs that were read: their files are never written again
         self._mapping = threading.Lock()
 
+    @property
+    def written_bytes(self) -> int:
+        """Of checkpoints and replicas, by this process."""
+        return sum(folder.written_bytes for folder in (self._blob_files, *self._record_files.values()))
+
     def read(self, digest: str) -> memoryview | None:
         """The bytes of a durable blob, mapped; None without them."""
         if not _BLOB.fullmatch(digest):
@@ -125,8 +131,7 @@ class CheckpointStore:
         try:
             with self._mapping, open(f"{self._blobs}/{digest}", "rb") as file:
                 self._mapped.add(digest)
-                size = os.fstat(file.fileno()).st_size
-                return memoryview(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)) if size else memoryview(b"")
+                return map_file(file)
         except (FileNotFoundError, OSError):
             return None
 
@@ -191,8 +196,10 @@ class CheckpointStore:
         missing = {blob.digest: _bytes_of(record, blob, content) for blob in record.blobs if not self._has(blob, replica)}
         try:
             if replica:
-                self._check_room(sum(map(len, missing.values())))
+                self._check_room(sum(len(each) for each in missing.values() if not isinstance(each.obj, MappedFile)))
             for digest, bytes_ in missing.items():
+                if isinstance(bytes_.obj, MappedFile):  # that very file may get the name
+                    self._mapped.add(digest)
                 self._blob_files.write(digest, bytes_)
             records.write(final, checkpoints.encode(record))
         except OSError:
@@ -215,8 +222,7 @@ class CheckpointStore:
 
     def _check_room(self, size_bytes: int) -> None:
         """OSError if a copy of so many bytes would leave too little of the disk to this node's own Saves."""
-        disk = shutil.disk_usage(self._blobs)
-        if disk.free - size_bytes < min(OWN_BYTES, disk.total // 20):
+        if size_bytes > spare_disk_bytes(self._blobs):
             raise OSError(
                 errno.ENOSPC, f"no room for a replica of {size_bytes >> 20} MB: the remaining space is reserved for this node's own checkpoints"
             )
@@ -231,7 +237,7 @@ class CheckpointStore:
             return False
         if replica and blob.digest not in self._right:
             found = self.read(blob.digest)
-            return found is not None and blake3(found).hexdigest() == blob.digest
+            return found is not None and content_digest(found) == blob.digest
         return True
 
     def _collect(self) -> None:

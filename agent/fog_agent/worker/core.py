@@ -173,6 +173,10 @@ class WorkerCore:
             self.host.on_stop(now)
         self._report(now)
 
+    def unwritten(self) -> list[Persist]:
+        """After `on_stop`: the checkpoints to write before the process ends, because each may stand for many rounds."""
+        return self._saving.take_own() if self._prepared is not None and self._prepared.job.checkpoint_every_s else []
+
     # -- in: the shell ---------------------------------------------------------------------
 
     def on_prepared(self, now: float, prepared: Prepared) -> None:

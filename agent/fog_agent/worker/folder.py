@@ -12,6 +12,9 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
+from fog_common.buffers import is_large, pieces
+from fog_common.program.durable import adopt
+
 SPARES: Final = 8
 SPARE_BYTES: Final = 64 << 20
 """Most files and bytes that a folder keeps as spares; the oldest go first."""
@@ -24,6 +27,7 @@ class DurableFolder:
         path.mkdir(parents=True, exist_ok=True)
         self._path = f"{path}{os.sep}"
         self._numbers = count()
+        self.written_bytes = 0
         self._spares: dict[str, int] = {}
         """Name -> bytes, oldest first."""
         self._unsynced: set[str] = set()
@@ -35,12 +39,16 @@ class DurableFolder:
 
     def write(self, name: str, content: bytes | memoryview) -> None:
         """The file appears whole or not at all; its name is durable after `sync`."""
+        if is_large(len(content)) and adopt(content, Path(self._path + name), 0o600):
+            return
         temporary = self._path + (self._take_spare(len(content)) or f"{name}.part")
         fd = os.open(temporary, os.O_WRONLY | os.O_CREAT, 0o600)
         try:
-            view = memoryview(content)
-            while view:
-                view = view[os.write(fd, view) :]
+            for piece in pieces(content):
+                done = 0
+                while done < len(piece):
+                    done += os.write(fd, piece[done:])
+                self.written_bytes += done
             if os.fstat(fd).st_size > len(content):
                 os.ftruncate(fd, len(content))
             os.fdatasync(fd)

@@ -53,6 +53,7 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     identity: IdentityConfig | None = None
     providers: tuple[str, ...] | None = None
     """Execution providers for serving; None: all that the runtime has."""
+    sd_card: bool = False
 
 
 class Assign(Struct, frozen=True, tag="assign"):

@@ -25,6 +25,7 @@ from fog_common.runtime.personalised_models import MESSAGES, OwnTerms
 from fog_common.runtime.refs import BlobTable, Codec, Disk, Refs
 from fog_common.runtime.task_log import TaskLog
 from fog_common.sealing.sealer import Sealer
+from fog_common.transfer.blobs import Space
 from fog_common.transfer.endpoint import Address, Endpoint, TransferLimits
 from fog_common.wire import topics
 from fog_common.wire.consent import RowPolicies, Statistic
@@ -34,7 +35,7 @@ from fog_common.wire.text import printable
 from fog_learning.core.backend import Backend, OpResult, OpRunner
 from fog_learning.core.class_counts import COUNT, is_class_count
 from fog_learning.core.method import Role
-from fog_learning.core.op import Op
+from fog_learning.core.op import CONSUME, Op
 from fog_learning.core.registry import method_of, own_terms, resolve_method
 from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import GROUP
@@ -50,6 +51,7 @@ class Prepared(Struct, frozen=True):
     shelf: CheckpointIndex
     speed: dict[str, float] = {}
     """The node's measured speed, as gauges (fog_common.telemetry.speed)."""
+    space: Space | None = None
 
     @property
     def frozen(self) -> str | UnsetType:
@@ -59,13 +61,33 @@ class Prepared(Struct, frozen=True):
 
 @lru_cache(maxsize=16)
 def _program(
-    roles: tuple[Role, ...], messages: tuple[type[Struct], ...], lockstep: bool, serves: bool, own: OwnTerms | None, version: int
+    roles: tuple[Role, ...],
+    messages: tuple[type[Struct], ...],
+    lockstep: bool,
+    serves: bool,
+    own: OwnTerms | None,
+    version: int,
+    *,
+    compressed: bool,
+    every_s: float,
 ) -> Program:
     """One for all hosts of a simulated fleet."""
     machines = {role.name: role.machine for role in roles}
+    gathering = frozenset(role.name for role in roles if role.light and role.stateful and not lockstep)
+    saves_calls = "server" in gathering and not (compressed or every_s)
     messages += () if own is None else MESSAGES
     return Program(
-        machines, messages, {role.name: role.talks_to for role in roles}, {role.name: role.casts_to for role in roles}, lockstep, serves, own, version
+        machines,
+        messages,
+        {role.name: role.talks_to for role in roles},
+        {role.name: role.casts_to for role in roles},
+        lockstep,
+        serves,
+        own,
+        version,
+        gathering,
+        saves_calls,
+        every_s=every_s,
     )
 
 
@@ -74,7 +96,16 @@ def program_of(job: JobFile, withhold: tuple[Statistic, ...] = ()) -> Program:
     method = method_of(job)
     own = None if (terms := own_terms(job)) is None else replace(terms, withheld="own_model" in withhold)
     reshaped = job.compression is not None and (job.rounds is not None or method.name == "fog")  # see fog_learning.migrations
-    return _program(method.roles, method.messages, method.lockstep, method.serves, own, CHECKPOINT_FORMAT if reshaped else FORMAT)
+    return _program(
+        method.roles,
+        method.messages,
+        method.lockstep,
+        method.serves,
+        own,
+        CHECKPOINT_FORMAT if reshaped else FORMAT,
+        compressed=job.compression is not None,
+        every_s=job.checkpoint_every_s,
+    )
 
 
 def current(job: JobFile, codebook: Codebook, record: Record) -> Record:
@@ -107,6 +138,7 @@ def open_host(
     rows: RowPolicies = RowPolicies(),
     sealer: Sealer | None = None,
     withhold: tuple[Statistic, ...] = (),
+    space: Space | None = None,
 ) -> Host:
     """A host for the job on this node; one peer may fill half of its memory (0 = unknown) with letters. rows: the node's own policies. ConfigError if the method does not take the job, or cannot go on from a Save on the disk."""
     method, plan = resolve_method(job)
@@ -118,7 +150,7 @@ def open_host(
     peers = max(desired.placement.slots + 1, len(desired.placement.tasks))
     limits = TransferLimits(chunk_bytes=chunk_bytes, window_chunks=max(2, min(32, 900 // peers)))
     if memory_bytes:
-        limits = replace(limits, peer_bytes=min(limits.peer_bytes, memory_bytes // 2))
+        limits, program = replace(limits, peer_bytes=memory_bytes // 2), replace(program, replica_bytes=memory_bytes)
     return Host(
         me,
         job=name,
@@ -126,7 +158,7 @@ def open_host(
         program=program,
         build=lambda peer: method.build(job, plan, peer),
         refs=Refs(codec, blobs, f"{node}-{incarnation}"),
-        endpoint=Endpoint(me, fleet, name, incarnation, blobs, limits, sealer=sealer),
+        endpoint=Endpoint(me, fleet, name, incarnation, blobs, limits, sealer=sealer, space=space),
         shelf=shelf,
         gate=RowGate(node, job.privacy.share_samples, rows.of(job.data.name)),
     )
@@ -150,6 +182,7 @@ def host_of(setup: WorkerSetup, desired: DesiredJob, prepared: Prepared, sealer:
         rows=setup.rows,
         sealer=sealer,
         withhold=setup.withhold,
+        space=prepared.space,
     )
 
 
@@ -233,12 +266,24 @@ def grouped(numbers: OpNumbers, peer: Peer | None) -> dict[str, Any]:
 
 
 def run(
-    host: Host, job: JobFile, backend: OpRunner, compute: Compute, files: FileStore | None = None, logs: Callable[[str], TaskLog] | None = None
+    host: Host,
+    job: JobFile,
+    backend: OpRunner,
+    compute: Compute,
+    files: FileStore | None = None,
+    logs: Callable[[str], TaskLog] | None = None,
+    *,
+    on_begun: Callable[[Compute], None] | None = None,
 ) -> OpResult:
-    """Run an op on the values of its refs, and store its outputs. files: of the node; logs: by task. OpError for a person, whatever went wrong."""
+    """Run an op on the values of its refs, and store its outputs. files: of the node; logs: by task. OpError for a person, whatever went wrong.
+
+    on_begun: is called once an op that consumes an input has its values.
+    """
     try:
         row = method_of(job).op(compute.op)  # a backend may know ops that the method does not name
         inputs = {name: host.refs.value(compute.task, ref, compute.epoch) for name, ref in compute.refs.items()}
+        if on_begun is not None and CONSUME in compute.numbers:
+            on_begun(compute)
         if row.rows:
             inputs["may_move"] = host.may_move()
         if row.files:

@@ -10,12 +10,12 @@ A worker that serves takes requests on the thread that asks, and has further way
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import fcntl
 import io
 import logging
 import os
 import queue
+import resource
 import socket
 import sys
 import threading
@@ -51,13 +51,16 @@ from fog_common.files.folder import FileFolder
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.roles import Keys
 from fog_common.program import child
+from fog_common.program.heap import keep_freed_memory, return_freed_memory
 from fog_common.program.logs import log_to_stderr
+from fog_common.program.spill import SpillFolder
 from fog_common.runtime.effects import Compute, Persist, Withdraw
 from fog_common.runtime.personalised_models import KEEP
 from fog_common.runtime.requests import Offering, Requested, Respond
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.messages import DesiredJob
+from fog_common.wire.planes import WRITTEN
 from fog_learning.core.backend import Backend
 from fog_learning.serving.inference.messages import InferReply, InferRequest
 
@@ -81,39 +84,11 @@ def measured_speed(setup: WorkerSetup, backend: Backend, folder: Path) -> dict[s
     return speed.gauges()
 
 
-MAPPED_BYTES: Final = 32 << 20
-"""Buffers from this size on are still returned as soon as they are freed."""
-KEPT_BYTES: Final = 64 << 20
-"""Free memory that stays at the end of a heap. Both are the highest values to which glibc raises them by itself."""
-_M_TRIM_THRESHOLD: Final = -1
-_M_MMAP_THRESHOLD: Final = -3
-_M_ARENA_MAX: Final = -8
-
-
-def keep_freed_memory() -> None:
-    """The C heap of a worker.
-
-    Every round frees and allocates buffers of a model's size. By default glibc returns them to the system, and each of their pages then costs a
-    fault.
-
-    Call before any thread starts: all share one heap, so that each reuses what another has freed. Does nothing without glibc.
-    """
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is not None and mallopt(_M_MMAP_THRESHOLD, MAPPED_BYTES):  # a system with 32 bits may refuse
-        mallopt(_M_TRIM_THRESHOLD, KEPT_BYTES)
-        mallopt(_M_ARENA_MAX, 1)
-
-
-def return_freed_memory() -> None:
-    """Give all free pages back: loading a model frees several times its size, which no round will use again. Does nothing without glibc."""
-    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
-        trim(0)
-
-
 log = logging.getLogger(__name__)
 
 MEMORY_S: Final = 1.0
 """Seconds between two reads of the resident memory: reports of short rounds are frequent, and the read is their most expensive part."""
+OPEN_FILES: Final = 16_384
 SHORT_BYTES: Final = 16 << 10
 """Frames up to this sum are written by the thread that has made them: waking the bus's thread takes longer."""
 CONGESTED_BYTES: Final = 4_000_000
@@ -148,6 +123,7 @@ class Worker:
         self._bus: MqttBus | None = None
         self._prepared: Prepared | None = None
         self._disk: CheckpointThread | None = None
+        self._space: SpillFolder | None = None
         self._http: HttpFrontend | None = None
         self._ended = threading.Event()
 
@@ -249,7 +225,9 @@ class Worker:
             self._http.close()
         self._ops.close()
         if self._disk is not None:
-            self._disk.close()
+            for persist in self.core.unwritten():
+                self._disk.put(persist)
+            self._disk.close(wait=self._prepared is not None and self._prepared.job.checkpoint_every_s > 0)
         if self._bus is not None:
             self._bus.close()
 
@@ -327,7 +305,8 @@ class Worker:
         backend = first_backend(setup, job, desired)
         if problems := hosting.preflight(job, backend, {peer.role for peer in desired.placement.tasks if peer.node == setup.node}):
             return problems
-        self._prepared = Prepared(job, backend, disk=self._store, shelf=self._store.load(), speed=measured_speed(setup, backend, self._store.folder))
+        self._space = SpillFolder(self._store.folder, self._spare_memory, spares_disk=setup.sd_card or job.checkpoint_every_s > 0)
+        self._prepared = Prepared(job, backend, self._store, self._store.load(), measured_speed(setup, backend, self._store.folder), self._space)
         return self._prepared
 
     def _connect(self, filters: tuple[str, ...]) -> None:
@@ -357,12 +336,18 @@ class Worker:
             report = State(self._http.reported(report.state, self._setup.metrics), report.urgent)
         if self._setup.metrics:
             report.state.counters["cpu_seconds"] = child.process_time()
+            if self._space is not None:
+                report.state.counters[WRITTEN] = float(self._store.written_bytes + self._space.written_bytes)
             report.state.gauges["rss_bytes"] = self._rss_bytes()
         with contextlib.suppress(OSError):  # the daemon is gone: the reader thread ends the worker
             pipe.send(self._sock, report)
 
     def _joules(self) -> Parts:
         return self._setup.power.work(child.process_time(), sum(self.core.sent.values()), sum(self.core.received.values()))
+
+    def _spare_memory(self) -> int:
+        self._memory = (0.0, -inf)
+        return min(probes.memory_bytes()[1], self._setup.memory_bytes - int(self._rss_bytes()))
 
     def _rss_bytes(self) -> float:
         read, at = self._memory
@@ -387,6 +372,11 @@ class Worker:
                 return
             self._inbox.put(frame)
 
+    def _on_begun(self, compute: Compute) -> None:
+        assert self.core.host is not None
+        with self._turn:
+            self.core.host.on_begun(compute)
+
     def _run_op(self, compute: Compute) -> OpDone | OpFailed:
         host, prepared = self.core.host, self._prepared
         assert host is not None and prepared is not None
@@ -396,7 +386,7 @@ class Worker:
             if compute.op == KEEP:
                 outputs, numbers = keep(host, prepared.job, prepared.backend, self.core.desired, compute, partial(write_model, self._setup))
             else:
-                outputs, numbers = hosting.run(host, prepared.job, prepared.backend, compute, self._files, self._store.log)
+                outputs, numbers = hosting.run(host, prepared.job, prepared.backend, compute, self._files, self._store.log, on_begun=self._on_begun)
         except OpError as error:
             log.exception("op failed op=%s task=%s", compute.op, compute.task)
             return OpFailed(compute, str(error))
@@ -442,4 +432,7 @@ def main(fd: int) -> int:
         sys.stdout.reconfigure(line_buffering=True)
     log_to_stderr(setup.log_level, f"worker {setup.node}/{setup.job}")
     keep_freed_memory()
+    with contextlib.suppress(ValueError, OSError):  # each update that waits in a file keeps that open
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, OPEN_FILES)), hard))
     return Worker(sock, setup).run()

@@ -9,7 +9,9 @@ import shutil
 from pathlib import Path
 from typing import Final
 
+from fog_common.buffers import pieces
 from fog_common.files.store import stored_file
+from fog_common.program.durable import adopt
 from fog_common.wire.serving import StoredFile
 
 _NAME: Final = re.compile(r"[0-9a-f]{64}(\.[a-z0-9]+)?")
@@ -54,7 +56,9 @@ class FileFolder:
         file = stored_file(content)
         draft = f"{file.digest}.{os.urandom(4).hex()}"
         try:
-            self.append(draft, content)
+            self.folder.mkdir(parents=True, exist_ok=True)
+            if not adopt(content, self.path(draft)):
+                self.append(draft, content)
             self.rename(draft, file.digest)
         finally:
             self.delete(draft)
@@ -63,7 +67,7 @@ class FileFolder:
     def append(self, name: str, content: bytes | memoryview) -> None:
         self.folder.mkdir(parents=True, exist_ok=True)
         with open(self.path(name), "ab") as file:
-            file.write(content)
+            file.writelines(pieces(content))
             file.flush()
             os.fsync(file.fileno())
 

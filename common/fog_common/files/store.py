@@ -5,8 +5,7 @@ from __future__ import annotations
 import errno
 from typing import Final, Protocol
 
-from blake3 import blake3
-
+from fog_common.buffers import content_digest
 from fog_common.errors import FogError
 from fog_common.wire.serving import StoredFile
 
@@ -69,7 +68,7 @@ def digest_in(name: str) -> str:
 
 def stored_file(content: bytes | memoryview) -> StoredFile:
     """Digest and size of these bytes."""
-    return StoredFile(str(blake3(content).hexdigest()), len(content))
+    return StoredFile(content_digest(content), len(content))
 
 
 def load_file(store: FileStore, file: StoredFile) -> bytes:

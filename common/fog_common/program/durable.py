@@ -6,21 +6,44 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from fog_common.buffers import MappedFile, pieces
+
 
 def write_durably(path: Path, content: bytes | memoryview) -> None:
     """Replace a file, whole or not at all; the names in its folder are durable afterwards. OSError if the disk is full."""
     fresh = path.with_name(f".{path.name}.new")
     try:
-        with open(fresh, "wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
+        if not adopt(content, fresh):
+            with open(fresh, "wb") as file:
+                file.writelines(pieces(content))
+                file.flush()
+                os.fsync(file.fileno())
         os.replace(fresh, path)
     except OSError:
         with suppress(OSError):
             fresh.unlink()  # it would keep the last room of a full disk
         raise
     sync_folder(path.parent)
+
+
+def adopt(content: bytes | memoryview, path: Path, mode: int | None = None) -> bool:
+    """Give this name to the unnamed file that `content` maps, once its bytes are durable. False if the caller has to write them instead."""
+    mapped = memoryview(content).obj
+    if not isinstance(mapped, MappedFile) or mapped.unnamed is None or len(mapped) != len(content):
+        return False
+    file, mapped.unnamed = mapped.unnamed, None  # one try, because a second fsync would not report the error of the first
+    with suppress(OSError), file:
+        if mode is not None:
+            os.fchmod(file.fileno(), mode)
+        os.fsync(file.fileno())
+        os.link(f"/proc/self/fd/{file.fileno()}", path, src_dir_fd=file.fileno())  # any dir_fd makes Python call linkat, which follows the link
+        try:
+            os.fsync(file.fileno())  # its count of names
+        except OSError:
+            path.unlink()
+            raise
+        return True
+    return False
 
 
 def sync_folder(path: Path) -> None:

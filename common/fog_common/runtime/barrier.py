@@ -7,10 +7,14 @@ The steps of one Save, in order:
 3. the record is on this disk (`persisted`): held commands leave, the record is copied to the task's buddy;
 4. the copy is on the buddy's disk (`acked`; at once if no copy is kept): for the root, `root_saved` rises to the label;
 5. every letter carries `root_saved`: spools drop messages that it covers, rounds up to it are history, the job's result may leave.
+
+With `Program.every_s`, a Save of the root that comes too early is deferred: it stays in memory and holds nothing back. The newest one takes these
+steps when its time has come, or when the root finishes, moves or is stopped. After a crash the root goes back further, as it does from a replica.
 """
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import msgspec
@@ -37,6 +41,8 @@ class Barrier:
         self._reception = reception
         self._hosted = hosted
         self._outbound = outbound
+        self._due_at = -math.inf
+        """Time from which the next checkpoint of the root is written."""
 
     def perform(self, now: float, task: OpenTask, commands: list[Command]) -> None:
         """Perform the commands of one step in order."""
@@ -46,6 +52,8 @@ class Barrier:
                 case Send() | Cast() | Finish():
                     if isinstance(command, Send) and command.keep is not None:
                         command = self._outbound.keep(task, command)  # noqa: PLW2901
+                    if isinstance(command, Finish) and task.deferred is not None:
+                        self.flush(now)
                     waits = task.saves_begun > task.saves_done
                     if waits or isinstance(command, Finish):  # later an error would not be that of this step
                         refuse_transient(refs_in(command), task.peer.task)
@@ -117,7 +125,27 @@ class Barrier:
         codebook, role, job_now, rounds = self._hosted.codebook, task.peer.role, task.job_now(now), task.closed.save()
         kept, spooled = task.kept.save()
         covered = self._hosted.covered
-        self._begin(task, codebook.encode_record(name, role, label, job_now, machine, commands, kept, task.wake_at, rounds, spooled, covered))
+        record = codebook.encode_record(name, role, label, job_now, machine, commands, kept, task.wake_at, rounds, spooled, covered)
+        if self._hosted.program.every_s and name == self._hosted.table.root:
+            task.deferred = record
+            refs.blobs.hold(record.blobs)  # one that is only on the disk may go with its older checkpoint
+            if now >= self._due_at:
+                self.flush(now)
+        else:
+            self._begin(task, record)
+
+    @property
+    def flush_at(self) -> float:
+        """Time at which the deferred checkpoint is due; infinite without one."""
+        root = self._hosted.tasks.get(self._hosted.table.root) if self._hosted.program.every_s else None
+        return math.inf if root is None or root.deferred is None else self._due_at
+
+    def flush(self, now: float) -> None:
+        """Write the root's deferred checkpoint, if it has one."""
+        root = self._hosted.tasks.get(self._hosted.table.root)
+        if root is not None and (record := root.deferred) is not None:
+            root.deferred, self._due_at = None, now + self._hosted.program.every_s
+            self._begin(root, record)
 
     def _begin(self, task: OpenTask, record: Record, again: bool = False) -> None:
         task.saving.append(record)
@@ -191,7 +219,9 @@ class Barrier:
             self._alone(now, task, node, printable(reason, 200))
 
     def overdue(self, now: float) -> None:
-        """Wait no longer for copies that do not get on."""
+        """Wait no longer for copies that do not get on, and write a deferred checkpoint that is due."""
+        if now >= self.flush_at:
+            self.flush(now)
         for task, node in self._hosted.copies.overdue(now):
             self._alone(now, task, node, "it does not accept them")
 

@@ -38,6 +38,14 @@ class Program(Struct, frozen=True):
     """None: the job collects no models of its nodes."""
     format: int = FORMAT
     """The version of the job's checkpoints."""
+    gathering: frozenset[str] = frozenset()
+    """Roles that take an update from each of many tasks."""
+    saves_calls: bool = False
+    """Each model that the root sends is in one of its checkpoints."""
+    replica_bytes: int = 0
+    """Room for the replicas of one other node, on a node whose memory takes models for which the usual room is too small."""
+    every_s: float = 0.0
+    """Least time between two checkpoints of the root that are written."""
 
     def may_send(self, sender: str, role: str) -> bool:
         return self.talks_to is None or role in self.talks_to.get(sender, ())

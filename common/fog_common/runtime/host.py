@@ -24,6 +24,8 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from fog_common.runtime.barrier import Barrier
 from fog_common.runtime.checkpoint_index import CheckpointIndex
 from fog_common.runtime.checkpoints import Program, Record
@@ -43,7 +45,7 @@ from fog_common.runtime.refs import Refs
 from fog_common.runtime.requests import Offering
 from fog_common.runtime.serving import Serving
 from fog_common.runtime.stepping import Stepping
-from fog_common.runtime.sweep import sweep
+from fog_common.runtime.sweep import page_out, sweep
 from fog_common.transfer.endpoint import Acked, Address, Arrived, Endpoint, LetterRefused, PublishFrame
 from fog_common.transfer.letters import Output
 from fog_common.wire import topics
@@ -150,6 +152,7 @@ class Host:
         self._barrier = Barrier(self._hosted, self._outbound, self._reception)
         self._placing = Placer(self._hosted, self._outbound, self._barrier)
         self._inbound = Inbound(self._hosted, self._barrier, self._placing)
+        endpoint.purpose_of = self._inbound.purpose
         self._stepping = Stepping(self._hosted, self._barrier)
 
     # -- from the shell --------------------------------------------------------------------
@@ -182,7 +185,8 @@ class Host:
         self._pump(now)
 
     def on_stop(self, now: float) -> None:
-        """The worker is about to end: a task that serves replies to the requests that it has."""
+        """The worker is about to end: a task that serves replies to the requests that it has, and a deferred checkpoint is written."""
+        self._barrier.flush(now)
         if self._reception.dismiss():
             self._pump(now)
 
@@ -199,6 +203,13 @@ class Host:
         why = self._hosted.sessions.on_frame(now, self._hosted.table, route, payload)
         self._pump(now)
         return why
+
+    def on_begun(self, compute: Compute) -> None:
+        """The op has its inputs, so their bytes are freed as soon as it lets go of them, unless something else needs them. Optional."""
+        task = self._hosted.tasks.get(compute.task)
+        if task is not None and compute.serial in task.computing:
+            task.computing[compute.serial] = replace(compute, refs={name: ref for name, ref in compute.refs.items() if not isinstance(ref, Blob)})
+            sweep(self._hosted)
 
     def on_ran(self, now: float, compute: Compute, outputs: dict[str, Any], numbers: Numbers, seconds: float = 0.0) -> None:
         """The op is done. outputs: its values by name. seconds: its duration."""
@@ -224,6 +235,7 @@ class Host:
         if not replica and hosted.was_undone(record):
             return
         hosted.release(record)
+        page_out(hosted, record)
         if replica:
             self._inbound.replica_persisted(now, record)
         else:
@@ -288,7 +300,7 @@ class Host:
     def next_timer(self) -> float | None:
         """Host time at which `on_timer` is due; None without a timer."""
         first = self.endpoint.next_timer()
-        owed = min(self._hosted.copies.timeouts.next_timer(), self._hosted.fetches.timeouts.next_timer())
+        owed = min(self._hosted.copies.timeouts.next_timer(), self._hosted.fetches.timeouts.next_timer(), self._barrier.flush_at)
         if owed < (math.inf if first is None else first):
             first = owed
         for task in self._hosted.tasks.values():
@@ -408,7 +420,7 @@ class Host:
             if task.back is not None:
                 self._placing.go_back(now, task)
         self._reception.settle()
-        if sent_and_saving or self.refs.grown:
+        if self.endpoint.take_freed() or sent_and_saving or self.refs.grown:
             sweep(hosted)
 
     def _take_letters(self, now: float, outputs: list[Output]) -> bool:

@@ -30,10 +30,12 @@ from fog_common.runtime.machine import Blob, Delivered, Frequent
 from fog_common.runtime.outbox import Key
 from fog_common.runtime.placing import Placer
 from fog_common.runtime.ref_traversal import refs_in
+from fog_common.transfer.blobs import Purpose
 from fog_common.transfer.endpoint import Letter
+from fog_common.transfer.frames import Offer
 
 COPIES_BYTES: Final = 16 << 30
-"""Largest sum of the Saves that are kept here for the tasks of one other node."""
+"""Largest sum of the Saves that are kept here for the tasks of one other node, unless `Program.replica_bytes` is more."""
 FAULTS: Final = 3
 """Messages of a node that may raise errors in tasks here, before the node is not listened to any more."""
 
@@ -45,6 +47,18 @@ class Inbound:
         self._placing = placing
         self._given: dict[tuple[str, str], tuple[int, Key | None]] = {}
         """(node, task) -> label of the last answer to a Fetch, its letter"""
+
+    def purpose(self, node: str, offer: Offer) -> Purpose:
+        """Foresee what becomes of the large blobs of a message. This decides only where they lie: the message is checked when it has arrived."""
+        table, program = self._hosted.table, self._hosted.program
+        sender, receiver = table.peers.get(offer.sender), table.peers.get(offer.to)
+        if offer.to == HOST:
+            return "store"
+        if sender is None or sender.node != node:
+            return "use"
+        if program.saves_calls and sender.task == table.root and table.keeps(sender.task):
+            return "store"
+        return "wait" if receiver is not None and receiver.role in program.gathering else "use"
 
     def arrived(self, now: float, letter: Letter) -> None:
         hosted, content, table = self._hosted, letter.content, self._hosted.table
@@ -216,9 +230,10 @@ class Inbound:
         except WireError:
             self._refuse_save(now, letter, record.task, "malformed")
             return
+        most = max(COPIES_BYTES, hosted.program.replica_bytes)
         tasks = {peer.task for peer in hosted.table.peers.values() if peer.node == letter.node}
-        if not hosted.fetches.is_answer(letter, record.task) and hosted.shelf.bytes_with(record, tasks) > COPIES_BYTES:
-            hosted.refuse(letter, "copies_full", f"holds at most {COPIES_BYTES >> 20} MB of checkpoints for one node")
+        if not hosted.fetches.is_answer(letter, record.task) and hosted.shelf.bytes_with(record, tasks) > most:
+            hosted.refuse(letter, "copies_full", f"holds at most {most >> 20} MB of checkpoints for one node")
             return
         if (before := hosted.replica_letters.pop((record.task, record.label), None)) is not None:
             hosted.refuse(before, "repeated")  # its sender has sent it anew

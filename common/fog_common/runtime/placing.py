@@ -58,6 +58,8 @@ class Placer:
         self._shut(old)
         for name, task in list(hosted.tasks.items()):
             if not hosted.table.stays(task.peer):
+                if task.deferred is not None:
+                    self._barrier.flush(now)
                 hosted.drop(name)
         hosted.fetches.forget_others(hosted.table)
         self._outbound.withhold(now)
@@ -137,17 +139,20 @@ class Placer:
         task = hosted.tasks.get(root) if why else None
         if task is None or task.stopping or task.finished or task.collector is not None:
             return
-        record = hosted.shelf.newest(root)
+        self._barrier.flush(now)
+        writing = task.saving if hosted.program.every_s else []  # the disk may be many rounds behind
+        record = writing[-1] if writing else hosted.shelf.newest(root)
         record = record if record is not None and record.label >= 0 else None
         hosted.drop(root)
         machine = hosted.codebook.machine(record) if record is not None else task.machine
         zero = task.zero if record is None else now - record.job_now
         closed = task.closed if record is None else hosted.closed(root, record)
         task = hosted.tasks[root] = OpenTask(task.peer, machine, zero, hosted.next_epoch(), closed, Spool(hosted.refs.blobs))
-        task.stopping = True
+        task.stopping, task.saving, task.saves_begun = True, writing, len(writing)
         if record is not None:
             task.saved = record.label
-            self._barrier.replicate(now, record)
+            if not writing:
+                self._barrier.replicate(now, record)
         none = Finish(why=f"{why}; there was no model yet")
         self._barrier.perform(now, task, [none] if record is None else machine.stop(why, hosted.table.live(), task.job_now(now)))
 

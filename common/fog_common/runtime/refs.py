@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Any, Protocol, runtime_checkable
 
 from blake3 import blake3
@@ -16,7 +16,7 @@ from fog_common.transfer.frames import is_hash
 class Codec(Protocol):
     """Encodes values as bytes and decodes them; chosen by the op backend."""
 
-    def encode(self, value: Any) -> bytes | bytearray: ...
+    def encode(self, value: Any) -> bytes | bytearray | memoryview: ...
 
     def decode(self, content: bytes | bytearray | memoryview) -> Any: ...
 
@@ -25,7 +25,7 @@ class Codec(Protocol):
 class Completing(Protocol):
     """A codec whose weights differ from the job's result: they lack a frozen base that all nodes have, or carry a strategy's arrays."""
 
-    def complete(self, content: bytes | bytearray | memoryview) -> bytearray | None:
+    def complete(self, content: bytes | bytearray | memoryview) -> bytearray | memoryview | None:
         """Return the whole model and nothing else, encoded; None if the weights are just that."""
         ...
 
@@ -67,6 +67,13 @@ class BlobTable(Blobs):
                 return False
             self.put(blob.digest, content)
         return True
+
+    def page_out(self, digest: str) -> memoryview | None:
+        """Hold a durable blob as its mapped file in place of its bytes, and return that; None if it is not in both places."""
+        if digest not in self._memory or (mapped := self._disk.read(digest)) is None:
+            return None
+        self._memory[digest] = mapped
+        return mapped
 
     def __contains__(self, digest: object) -> bool:
         return digest in self._memory or (isinstance(digest, str) and self._disk.read(digest) is not None)
@@ -186,6 +193,13 @@ class Refs:
         blob = Blob(str(blake3(content).hexdigest()), len(content))
         self.blobs.put(blob.digest, content)
         return blob
+
+    def page_out(self, blob: Blob, busy: Container[tuple[str, str]]) -> None:
+        """Free the memory of a blob that is on the disk, and of the read-only values that lie in it. busy: (task, handle) that ops may store."""
+        if (mapped := self.blobs.page_out(blob.digest)) is not None:
+            for key, encoded in list(self._encoded.items()):
+                if encoded == blob and key not in busy and getattr(self._values.get(key), "frozen", False):
+                    self._values[key] = self._codec.decode(mapped)
 
     def forget_task(self, task: str) -> None:
         for key in [key for key in list(self._transient) if key[0] == task]:

@@ -4,9 +4,19 @@ from __future__ import annotations
 
 from typing import Any
 
+from fog_common.buffers import is_large
+from fog_common.runtime.checkpoints import Record
 from fog_common.runtime.host_state import HostState
 from fog_common.runtime.machine import Blob, Delivered, Handle
 from fog_common.runtime.ref_traversal import refs_in
+
+
+def page_out(hosted: HostState, record: Record) -> None:
+    """A checkpoint is durable: its large blobs are read from the disk from now on."""
+    for blob in record.blobs:
+        if is_large(blob.size):
+            ops = [compute for task in hosted.tasks.values() for compute in task.computing.values()]
+            hosted.refs.page_out(blob, {(compute.task, handle.name) for compute in ops for handle in compute.into.values()})
 
 
 def sweep(hosted: HostState) -> None:
@@ -15,6 +25,8 @@ def sweep(hosted: HostState) -> None:
     digests: set[str] = {*hosted.endpoint.digests(), *hosted.mail.digests()}
     for name, task in hosted.tasks.items():
         digests |= {page.digest for page in (*task.closed.pages, *task.kept.pages)}
+        if task.deferred is not None:
+            digests |= task.deferred.digests()
         parts: list[Any] = [
             task.machine,
             task.kept.recent,

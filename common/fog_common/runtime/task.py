@@ -75,6 +75,8 @@ class OpenTask:
         """Job time of the next `Woke`, in seconds."""
         self.saving: list[Record] = []
         """Saves on their way to the disk."""
+        self.deferred: Record | None = None
+        """Root task only: its newest Save, if that waits in memory for `Program.every_s` to pass."""
         self.held: list[tuple[int, Send | Cast | Finish]] = []
         """(number of the Save that the command waits for, command)"""
         self.saves_begun = 0

@@ -6,11 +6,13 @@ blob that its sender completed just before (`credit_bytes`).
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from blake3 import blake3
 
 from fog_common.errors import WireError
+from fog_common.transfer.blobs import Sink
 from fog_common.transfer.frames import BlobPart, is_hash
 
 WHOLE_BYTES: Final = 8 << 20
@@ -115,3 +117,33 @@ class Assembly:
 
     def content(self) -> memoryview:
         return memoryview(self.buffer).toreadonly()
+
+
+class StreamedAssembly(Assembly):
+    """A large blob, whose chunks go straight to their place in a sink. A chunk behind a gap that is there already is empty in `beyond`."""
+
+    __slots__ = ("_open", "_sink")
+
+    def __init__(self, part: BlobPart, now: float, open_sink: Callable[[], Sink]) -> None:
+        self._open = open_sink
+        super().__init__(part, now)
+
+    def reset(self) -> None:
+        super().reset()
+        self._sink = self._open()
+
+    def add(self, index: int, content: memoryview) -> bool:
+        if self.prefix < index <= 2 * (self.prefix + len(self.beyond)):  # further out, a few bytes could cost a huge page
+            self._sink.write(index * self.chunk, content)
+            content = memoryview(b"")
+        return super().add(index, content)
+
+    def _append(self, content: memoryview) -> None:
+        if content:
+            self._sink.write(self.prefix * self.chunk, content)
+        if self.hash is not None:
+            self.hash.update(content or self._sink.read(self.prefix * self.chunk, self.length(self.prefix)))
+        self.prefix += 1
+
+    def content(self) -> memoryview:
+        return self._sink.content()

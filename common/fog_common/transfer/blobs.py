@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Literal, Protocol
 
 
 class Blobs(Protocol):
@@ -13,6 +13,37 @@ class Blobs(Protocol):
     def put(self, digest: str, content: bytes | bytearray | memoryview) -> None: ...
 
     def __contains__(self, digest: object) -> bool: ...
+
+
+Purpose = Literal["use", "wait", "store"]
+"""What becomes of a blob: an op uses it at once; it waits among those of many senders; or it will be stored on the disk anyway."""
+
+
+class Sink(Protocol):
+    """Takes the bytes of one blob, each once and in any order. Dropping it frees them."""
+
+    def write(self, offset: int, content: memoryview) -> None: ...
+
+    def read(self, offset: int, length: int) -> memoryview: ...
+
+    def content(self) -> memoryview:
+        """Return all bytes, once they are written."""
+        ...
+
+
+class Space(Protocol):
+    """Room for large blobs on their way in. Without one, they are joined on the heap like the small ones."""
+
+    @property
+    def problem(self) -> str:
+        """Why a message has to wait at its sender, for a person; '' if none does."""
+        ...
+
+    def has_room(self, size_bytes: int, purpose: Purpose) -> bool: ...
+
+    def open(self, size_bytes: int, purpose: Purpose) -> Sink:
+        """MemoryError without room."""
+        ...
 
 
 class MemoryBlobs(dict[str, memoryview]):

@@ -22,7 +22,7 @@ from fog_common.errors import WireError
 from fog_common.ids import TIERS
 from fog_common.sealing.sealer import OLD_KEY, SEAL_BYTES, UNKNOWN_KEY, Sealer, view_in
 from fog_common.transfer import frames
-from fog_common.transfer.blobs import Blobs
+from fog_common.transfer.blobs import Blobs, Purpose, Space
 from fog_common.transfer.frames import Ack, Offer, Payload
 from fog_common.transfer.guests import Guests
 from fog_common.transfer.letters import Acked, Address, Arrived, BlobMeta, Content, Letter, LetterRefused, Output, PublishFrame, TransferLimits
@@ -98,6 +98,10 @@ def _nobody(node: str) -> Address | None:
     return None
 
 
+def _to_store(node: str, offer: Offer) -> Purpose:
+    return "store"
+
+
 class Endpoint:
     """One per host. The bus counts as connected until disconnected() is called."""
 
@@ -111,6 +115,7 @@ class Endpoint:
         limits: TransferLimits = TransferLimits(),
         address_of: Callable[[str], Address | None] = _nobody,
         sealer: Sealer | None = None,
+        space: Space | None = None,
     ) -> None:
         """address_of: where a node that may send letters to this endpoint hears answers, None for any other node; see renewed().
 
@@ -122,6 +127,9 @@ class Endpoint:
         self._sealer, self._unopened = sealer, Unopened()
         self.me, self.fleet, self.job, self.incarnation = me, fleet, job, incarnation
         self.address_of = address_of
+        self.purpose_of: Callable[[str, Offer], Purpose] = _to_store
+        """(sender's node, its offer) -> what will become of the large blobs, by which `space` chooses their place."""
+        self._space = space
         self.limits = limits
         self.counters: dict[str, int] = {}
         """Counts of repaired_chunks, repeated_letters, casts_repaired, probes, repeated_offers, duplicate_chunks, idle_dropped."""
@@ -130,7 +138,7 @@ class Endpoint:
         self.blamed: dict[str, int] = {}
         """Number of dropped frames by the node that sent them, those that were only LATE aside; of the first BLAMED nodes."""
         self._sender = Sender(incarnation, blobs, limits, self.counters, self._way)
-        self._receiver = Receiver(incarnation, blobs, limits, self.counters, self._reject, self._way, self._address)
+        self._receiver = Receiver(incarnation, blobs, limits, self.counters, self._reject, self._way, self._address, space, self._purpose)
         self._guests = Guests()
         self._now = 0.0
         self._online = True
@@ -211,6 +219,12 @@ class Endpoint:
         """Blobs of letters on their way, which should stay in the table."""
         return set(self._sender.outbox.parcels) | self._receiver.digests()
 
+    def take_freed(self) -> bool:
+        """Whether a large blob has left `digests` since the last call, because it has arrived or is obsolete."""
+        outbox = self._sender.outbox
+        freed, outbox.freed = outbox.freed, False
+        return freed
+
     # -- the bus ---------------------------------------------------------------------------
 
     def connected(self, now: float) -> None:
@@ -244,8 +258,9 @@ class Endpoint:
 
     @property
     def problems(self) -> list[str]:
-        """A sentence for each node of the table whose frames cannot be opened for some time."""
-        return [text for node, text in self._unopened.problems(self._now).items() if self._receiver.knows(node)]
+        """A sentence for each node of the table whose frames cannot be opened for some time, and one for a lack of room."""
+        lack = [self._space.problem] if self._space is not None and self._space.problem else []
+        return lack + [text for node, text in self._unopened.problems(self._now).items() if self._receiver.knows(node)]
 
     # -- receiving -------------------------------------------------------------------------
 
@@ -359,6 +374,9 @@ class Endpoint:
 
     def _address(self, node: str) -> Address | None:
         return self.address_of(node)
+
+    def _purpose(self, node: str, offer: Offer) -> Purpose:
+        return self.purpose_of(node, offer)
 
     def _host_guest(self, route: topics.Route, payload: frames.Payload, view: int | None) -> None:
         """Keep a frame whose sender a newer table may name; view: None for a chunk. WireError for any other stranger."""

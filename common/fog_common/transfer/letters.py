@@ -8,6 +8,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from fog_common.buffers import MOST_BYTES
 from fog_common.errors import ConfigError
 from fog_common.wire.planes import ByteUse
 
@@ -42,7 +43,7 @@ class TransferLimits(Struct, frozen=True, kw_only=True):
     """Largest sum of a letter's blobs that travels inside the letter's frame."""
     max_letter_bytes: int = 64 << 20
     """Largest body of a letter, without its blobs."""
-    max_blob_bytes: int = 2 << 30
+    max_blob_bytes: int = MOST_BYTES
     peer_bytes: int = 16 << 30
     """Largest sum of the letters and blobs that one peer has on the way to this endpoint; further letters of it wait."""
     guest_bytes: int = 36 << 20

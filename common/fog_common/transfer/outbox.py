@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Hashable, Iterable
 from typing import Final
 
+from fog_common.buffers import is_large
 from fog_common.errors import FogError, TooLarge
 from fog_common.transfer import frames
 from fog_common.transfer.blobs import Blobs
@@ -51,6 +52,8 @@ class Outbox:
         self._streams: dict[str, Stream] = {}
         self._last_number = 0
         self._rests = 0
+        self.freed = False
+        """See Endpoint.take_freed."""
 
     def count(self, name: str, by: int = 1) -> None:
         self.counters[name] = self.counters.get(name, 0) + by
@@ -116,6 +119,7 @@ class Outbox:
             parcel.users -= 1
             if parcel.users == 0:
                 self.parcels.pop(parcel.digest, None)
+                self.freed |= is_large(parcel.size)
 
     def inline(self, content: Content, parcels: tuple[Parcel, ...], long: bool) -> bool:
         """Whether the blobs travel inside the letter's frame."""

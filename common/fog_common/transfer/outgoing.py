@@ -6,6 +6,7 @@ import math
 from collections.abc import Hashable, Iterator
 from typing import Final, Protocol
 
+from fog_common.buffers import note_read
 from fog_common.transfer.crc import crc32
 from fog_common.transfer.frames import CHUNK_HEAD_BYTES, BlobPart, Chunk, encode_chunk
 from fog_common.transfer.letters import Address, Content, TransferLimits
@@ -67,6 +68,7 @@ class Parcel:
             if crc is None and not limits.sealed:
                 crc = self._crcs[index] = crc32(content)
             self._index, self._frame = index, encode_chunk(head, content, crc)
+            note_read(len(content))
         return self._frame
 
 

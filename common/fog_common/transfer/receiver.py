@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final
 
 from msgspec import structs
 
+from fog_common.buffers import is_large
 from fog_common.errors import WireError
 from fog_common.transfer import frames
-from fog_common.transfer.assembly import Assembly
-from fog_common.transfer.blobs import Blobs
+from fog_common.transfer.assembly import Assembly, StreamedAssembly
+from fog_common.transfer.blobs import Blobs, Purpose, Space
 from fog_common.transfer.frames import MAX_STATES, Ack, BlobPart, BlobState, LetterState, Offer, StateProbe, is_hash
 from fog_common.transfer.incoming import MAX_STREAMS, LetterRefusal, Memory, PendingLetter, Source, Underway, offered
 from fog_common.transfer.letters import REST, Address, Arrived, BlobMeta, Content, Letter, Output, PublishFrame, TransferLimits
@@ -99,10 +101,13 @@ class Receiver:
         reject: Callable[[str, str], None],
         way: Callable[[Address], tuple[str, str]],
         address_of: Callable[[str], Address | None],
+        space: Space | None = None,
+        purpose_of: Callable[[str, Offer], Purpose] = lambda node, offer: "use",
     ) -> None:
-        """reject: counts a dropped frame by node and reason; way: (topic, plane) to an address; address_of: see Endpoint."""
+        """reject: counts a dropped frame by node and reason; way: (topic, plane) to an address; the others: see Endpoint."""
         self._incarnation, self._blobs, self.limits, self._counters = incarnation, blobs, limits, counters
         self._reject, self._way, self._address_of = reject, way, address_of
+        self._space, self._purpose_of = space, purpose_of
         self._sources: dict[str, Source] = {}
         self.acks = OwedAcks(incarnation)
         self._underway = Underway()
@@ -183,7 +188,7 @@ class Receiver:
             for digest in [digest for digest in waiting.missing if digest not in named]:
                 source.release(name, digest)
                 del waiting.missing[digest]
-        if (why := source.no_room(offer, waiting is None, self.limits.peer_bytes)) is not None:
+        if (why := self._no_room(source, offer, waiting is None)) is not None:
             self._reject(route.sender, why)
             source.flush = True
             if why == "full":
@@ -204,7 +209,7 @@ class Receiver:
         waiting.content.update(inside)
         for part in offer.parts:
             if part.digest not in waiting.content:
-                self._expect(now, source, name, waiting, part)
+                self._expect(now, source, offer, waiting, part)
             elif part.number:
                 source.done(part.number)
                 source.flush = True
@@ -348,7 +353,22 @@ class Receiver:
         for seq in memory.raise_base(base):
             source.drop(stream, seq)
 
-    def _expect(self, now: float, source: Source, name: tuple[str, int], waiting: PendingLetter, part: BlobPart) -> None:
+    def _no_room(self, source: Source, offer: Offer, new: bool) -> str | None:
+        """As Source.no_room."""
+        if (why := source.no_room(offer, new, self.limits.peer_bytes)) or self._space is None:
+            return why
+        size = sum(
+            part.size for part in offer.parts if is_large(part.size) and part.digest not in source.by_digest and part.digest not in self._blobs
+        )
+        return None if not size or self._space.has_room(size, self._purpose_of(source.address.node, offer)) else "full"
+
+    def _assembly(self, now: float, source: Source, offer: Offer, part: BlobPart) -> Assembly:
+        credit_bytes, source.credit_bytes = source.credit_bytes, 0
+        if self._space is None or not is_large(part.size):
+            return Assembly(part, now, credit_bytes)
+        return StreamedAssembly(part, now, partial(self._space.open, part.size, self._purpose_of(source.address.node, offer)))
+
+    def _expect(self, now: float, source: Source, offer: Offer, waiting: PendingLetter, part: BlobPart) -> None:
         """Take a blob that a letter names from the table, or wait for its chunks."""
         here = None if part.digest.startswith(REST) else self._blobs.get(part.digest)
         if here is not None and len(here) == part.size:
@@ -359,12 +379,12 @@ class Receiver:
         assembly = source.by_digest.get(part.digest)
         if assembly is None or not assembly.matches(part):
             old = assembly
-            assembly, source.credit_bytes = Assembly(part, now, source.credit_bytes), 0
+            assembly = self._assembly(now, source, offer, part)
             if old is not None:  # the sender cut the blob into smaller chunks
                 source.finish(old)
                 assembly.letters.update(old.letters)
             source.begin(assembly)
-        assembly.letters[name] = None
+        assembly.letters[offer.stream, offer.seq] = None
         waiting.missing[part.digest] = None
 
     def _finish(self, source: Source, assembly: Assembly) -> None:

@@ -87,6 +87,8 @@ class Profile(NodeFacts, frozen=True):
     insecure: bool = False
     warnings: Annotated[tuple[Annotated[str, Meta(max_length=WARNING_LENGTH)], ...], Meta(max_length=MOST_WARNINGS)] = ()
     """What the agent finds wrong with its node, each as a sentence with the remedy. They are shown to people, and decide nothing."""
+    sd_card: bool = False
+    """Its state is on flash memory that wears out."""
 
 
 class Presence(Struct, frozen=True, tag="Presence"):

@@ -18,6 +18,7 @@ import msgspec
 from blake3 import blake3
 from msgspec import Struct
 
+from fog_common.buffers import MOST_BYTES, allocate, is_large
 from fog_common.errors import TooLarge, WireError
 
 ITEM_BYTES: Final = {"F64": 8, "F32": 4, "F16": 2, "BF16": 2, "I64": 8, "I32": 4, "I16": 2, "I8": 1, "U64": 8, "U32": 4, "U16": 2, "U8": 1, "BOOL": 1}
@@ -33,7 +34,7 @@ Buffer = bytes | bytearray | memoryview
 class TensorLimits(Struct, frozen=True, kw_only=True):
     """What unpack() takes."""
 
-    max_bytes: int = 2 << 30
+    max_bytes: int = MOST_BYTES
     max_header_bytes: int = 4_000_000
     max_tensors: int = 65_536
     max_dimensions: int = 16
@@ -76,10 +77,11 @@ def pack(entries: Iterable[tuple[str, str, Iterable[int], Buffer]], metadata: di
     return bytearray().join((head, *(entry[3] for entry in views)))
 
 
-def zeros(entries: Iterable[tuple[str, str, Iterable[int]]]) -> bytearray:
+def zeros(entries: Iterable[tuple[str, str, Iterable[int]]]) -> bytearray | memoryview:
     """A blob of tensors (name, dtype, shape) that are to be written in place. ValueError as of pack()."""
     head, sizes = _head(entries, None)
-    blob = bytearray(len(head) + sum(sizes))
+    size = len(head) + sum(sizes)
+    blob = allocate(size) if is_large(size) else bytearray(size)
     blob[: len(head)] = head
     return blob
 

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from fog_common.buffers import map_file
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
 from fog_common.formats import FORMAT, FormatError, check_json_format
@@ -54,7 +55,8 @@ class Results:
             try:
                 os.link(self.folder / _file(job, number), self._files.path(digest))
             except OSError:
-                self._files.put((self.folder / _file(job, number)).read_bytes())
+                with (self.folder / _file(job, number)).open("rb") as file:
+                    self._files.put(map_file(file))
 
     def forget(self, job: str) -> None:
         """Remove the files of a job, also those that were not written to their end. Those of an unknown format version stay."""

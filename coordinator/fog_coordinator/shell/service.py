@@ -16,6 +16,7 @@ from fog_common.bus.base import Bus, BusEvent, Connected, Denied, Disconnected, 
 from fog_common.errors import FogError, WireError
 from fog_common.program.inbox import Inbox, StopAsked
 from fog_common.program.notify import Pulse, notify
+from fog_common.program.spill import SpillFolder
 from fog_common.wire import topics
 from fog_common.wire.clocks import utc
 from fog_coordinator.api.exporter import Exporter
@@ -93,7 +94,8 @@ class Service:
         self._fleet, self._scraped = fleet, scraped
         self._core, self._journal, self._results, self._bus, self._inbox, self._clock = core, journal, results, bus, inbox, clock
         self._incarnation = incarnation(clock(), journal.boots)
-        self._exchange = Exchange(fleet, core, self._incarnation, self._send)
+        self._space = SpillFolder(results.folder, syncs=True)
+        self._exchange = Exchange(fleet, core, self._incarnation, self._send, self._space)
         self._begin, self._check, self._offset_s = begin, check, offset_s
         self._faults = Blame()
         self._joined = Connected()
@@ -168,6 +170,8 @@ class Service:
         if self._retry_at is not None and now >= self._retry_at:
             self._perform(now)  # a new core must not cost an answer
             self._retry(now)
+        if not self._core.storage.problem and (lack := self._space.problem):
+            self._core.storage, self._retry_at = Storage(f"the coordinator has {lack}"), now + RETRY_S
         if now >= self._keep_at:
             self._keep(now)
         self._pulse.beat(now)
@@ -221,7 +225,7 @@ class Service:
         self._core = core = self._begin(tables)
         core.senders = old.senders
         self._incarnation += 1
-        self._exchange = (ReadOnlyExchange if problem else Exchange)(self._fleet, core, self._incarnation, self._send)
+        self._exchange = (ReadOnlyExchange if problem else Exchange)(self._fleet, core, self._incarnation, self._send, self._space)
         self._exporter, self._unsaved, self._broken = Exporter(core), [], False
         self._problem, self._retry_at = problem, self._clock() + RETRY_S if problem else None
         if problem:

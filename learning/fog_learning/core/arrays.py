@@ -36,19 +36,20 @@ def blocks_of(names: Any) -> set[str]:
 class Arrays(dict[str, Array]):
     """Name -> array. frozen: the memory belongs to received or stored bytes and is read-only."""
 
-    __slots__ = ("_content", "frozen")
+    __slots__ = ("content", "frozen")
 
     def __init__(self, items: Mapping[str, Array] | None = None, frozen: bool = False) -> None:
         super().__init__(items or {})
         self.frozen = frozen
-        self._content: bytearray | None = None
+        self.content: bytearray | memoryview | None = None
+        """The encoding in which packed arrays lie."""
 
     @classmethod
     def packed(cls, forms: Mapping[str, tuple[np.dtype[Any], tuple[int, ...]]]) -> Arrays:
         """Zeros of these (dtype, shape) that lie in their own encoding, so that sending them takes no copy. Only their maker writes to them."""
         content = tensors.zeros((name, TYPE_NAMES[dtype], shape) for name, (dtype, shape) in forms.items())
         value = cls.decode(content)
-        value._content = content
+        value.content = content
         return value
 
     @property
@@ -64,10 +65,10 @@ class Arrays(dict[str, Array]):
         """The arrays of these blocks (inside) or of all others. An array's block is its name up to the first dot."""
         return Arrays({name: array for name, array in self.items() if (name.split(".")[0] in blocks) is inside}, self.frozen)
 
-    def encode(self, metadata: dict[str, str] | None = None) -> bytearray:
+    def encode(self, metadata: dict[str, str] | None = None) -> bytearray | memoryview:
         """One copy, into the buffer that is returned; none of packed arrays."""
-        if self._content is not None and metadata is None:
-            return self._content
+        if self.content is not None and metadata is None:
+            return self.content
         if len(self) == 1 and metadata is None and (code := self.get(CODE)) is not None and code.dtype == np.uint8 and code.ndim == 1:
             return bytearray(BARE) + code.tobytes()
         return tensors.pack(

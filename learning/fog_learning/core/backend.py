@@ -82,7 +82,7 @@ class Backend(OpRunner, Protocol):
         """Tasks of this node that own data, by name, with their slots; roster_size: slots of the whole job; inputs: of the job, once it begins."""
         ...
 
-    def encode(self, value: Any) -> bytes | bytearray:
+    def encode(self, value: Any) -> bytes | bytearray | memoryview:
         """A value as bytes."""
         ...
 

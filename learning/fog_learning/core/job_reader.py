@@ -83,6 +83,7 @@ def _checked(document: config.Document) -> JobFile:
             check_pretrained(job, method_of(job))
         method, plan = resolve_method(job)
         check_metrics(job, method)
+        _check_checkpoint(job, method)
         job = _with_count(_with_shape(job, method, plan), method, plan)
         check_groups(job)
         _check_views(job, method)
@@ -98,6 +99,16 @@ def _check_features(job: JobFile) -> None:
         key, asked = FEATURES[feature]
         if asked(job):
             raise ConfigError(f"{key}: method {name} {reason}; do without it, or choose a method that has it (see `fogctl docs features`)")
+
+
+def _check_checkpoint(job: JobFile, method: Method) -> None:
+    """A root that goes back by many rounds needs nodes that can train all of them again."""
+    if not job.checkpoint_every_s:
+        return
+    if method.name not in ("fedavg", "fog"):
+        raise ConfigError(f"checkpoint.every_s: method {method.name} needs all of its checkpoints; remove the key, or use fedavg or fog")
+    if job.data.arrive is not None or job.method.get("movement"):
+        raise ConfigError("checkpoint.every_s: rows that arrive or move are trained on only once, so their rounds cannot be repeated; remove the key")
 
 
 def _with_slots(job: JobFile) -> JobFile:

@@ -20,6 +20,8 @@ Arguments = Mapping[str, float | int | str]
 Engine = Literal["plain", "torch", "onnx", "exports"]
 """The library that computes an op, by the name of its backend. plain: numpy alone."""
 
+CONSUME: Final = "consume"
+"""Number of a Run whose input `weights` is a blob that the task needs no more. The op may empty that value, to free its memory early."""
 TOUCH_FLOPS: Final = 8.0
 """Per parameter, for an op that passes the weights through memory once."""
 

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fog_common.buffers import is_large
 from fog_learning.core.arrays import BFLOAT16, Array, Arrays
 from fog_learning.models.custom_checks import DTYPES
 
@@ -23,11 +24,13 @@ with warnings.catch_warnings():
 class Weights(dict[str, Tensor]):
     """Name -> CPU tensor. frozen: the memory belongs to received or stored bytes and is read-only."""
 
-    __slots__ = ("frozen",)
+    __slots__ = ("content", "frozen")
 
     def __init__(self, items: dict[str, Tensor] | None = None, frozen: bool = False) -> None:
         super().__init__(items or {})
         self.frozen = frozen
+        self.content: bytearray | memoryview | None = None
+        """As Arrays.content."""
 
     @property
     def size_bytes(self) -> int:
@@ -39,9 +42,9 @@ class Weights(dict[str, Tensor]):
         return Weights({name: tensor.clone() for name, tensor in self.items()}) if self.frozen else self
 
 
-def encode(value: Weights) -> bytearray:
-    """One copy, into the buffer that is returned."""
-    return as_arrays(value).encode()
+def encode(value: Weights) -> bytearray | memoryview:
+    """One copy, into the buffer that is returned; none of packed tensors."""
+    return getattr(value, "content", None) or as_arrays(value).encode()
 
 
 def decode(content: bytes | bytearray | memoryview) -> Weights:
@@ -61,7 +64,10 @@ def as_arrays(value: Mapping[str, Tensor]) -> Arrays:
 
 def as_weights(value: Arrays) -> Weights:
     """The same memory, for an op of torch."""
-    return Weights({name: _tensor(array) for name, array in value.items()}, value.frozen)
+    weights = Weights({name: _tensor(array) for name, array in value.items()}, value.frozen)
+    if value.content is not None and is_large(len(value.content)):
+        weights.content = value.content
+    return weights
 
 
 def _array(tensor: Tensor) -> Array:

@@ -392,6 +392,14 @@ class Resources(Struct, frozen=True, forbid_unknown_fields=True):
     """The number of threads with which a worker computes."""
 
 
+class Checkpointing(Struct, frozen=True, forbid_unknown_fields=True):
+    """How often the job's root and its replica holder write the model to their disks."""
+
+    every_s: Annotated[float, Meta(ge=0, le=7 * 86_400)] = 0.0
+    """The least time between two checkpoints, in seconds; `0` writes one in every round. If the root crashes, the rounds of up to this time are
+    trained again. Rounds enter the history only with a checkpoint. The job's end, a pause and a planned move write one at once."""
+
+
 class Where(Struct, frozen=True, forbid_unknown_fields=True):
     """Nodes that may take a task: they fulfil all conditions, even in a recovery."""
 
@@ -561,6 +569,12 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     strategy: StrategySection | UnsetType = UNSET
     """Your own rule for making the next model from a round's updates, in place of `method.server_optimizer`. If the section is left out, the next
     model is what `aggregation` gives."""
+    checkpoint: Checkpointing | UnsetType = UNSET
+    """Fewer checkpoints, to spare SD cards. If the section is left out, every round has one."""
+
+    @property
+    def checkpoint_every_s(self) -> float:
+        return self.checkpoint.every_s if self.checkpoint else 0.0
 
     @property
     def averaging(self) -> Aggregation:

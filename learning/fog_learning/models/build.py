@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from fog_common.errors import ConfigError
 from fog_learning.models.custom_checks import complete
-from fog_learning.models.initial_weights import first_weights
+from fog_learning.models.initial_weights import draw_weights
 from fog_learning.models.layers import Conv, Flatten, GroupNorm, Layer, Linear, MaxPool, Relu, Shape
 from fog_learning.models.pretrained.specs import is_network
 from fog_learning.models.spec import ModelSpec
@@ -57,6 +57,8 @@ def build(
         from fog_learning.models.module_cuts import segment
 
         return segment(module, spec.input_shape, first, last, training)
+    if dtype == torch.bfloat16:  # which numpy lacks
+        return build(spec, first, last, seed, torch.float64).to(dtype)
     shape, blocks = spec.shape_before(first), OrderedDict[str, nn.Module]()
     # modules draw weights that are overwritten below; the meta device would avoid this, but imports sympy (1.5 s, 35 MB)
     with torch.random.fork_rng(devices=[]):
@@ -69,10 +71,7 @@ def build(
     module = nn.Sequential(blocks)
     if spec.exits and (first, last) == (0, None):
         module = BranchedNetwork(spec, blocks | {head.spec.name: build(head.spec, dtype=dtype).get_submodule(head.spec.name) for head in spec.exits})
-    weights = first_weights(spec, first, last, seed)
-    with torch.no_grad():
-        for name, parameter in module.named_parameters():
-            parameter.copy_(torch.from_numpy(weights[name]))
+    draw_weights(spec, lambda name, _: module.get_parameter(name).detach().numpy(), first, last, seed)
     return module
 
 

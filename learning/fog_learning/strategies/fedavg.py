@@ -9,15 +9,19 @@ ordinary rounding. A weight moves by at most 2^-33 ≈ 1.2e-10 on its way to the
 from __future__ import annotations
 
 import ctypes
+from collections import deque
 from collections.abc import Callable
 from functools import cache, lru_cache, partial
 from importlib import import_module
+from itertools import accumulate as running_sums
 from math import isfinite
 from threading import get_ident
 from typing import Any, Final
+from weakref import finalize
 
 import numpy as np
 
+from fog_common.buffers import allocate, is_large, note_read
 from fog_common.errors import OpError
 from fog_learning.core.array_backend import ArrayBackend
 from fog_learning.core.arrays import Array, Arrays, narrowed
@@ -80,7 +84,7 @@ def accumulate(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers
         raise OpError(f"an update of {float(numbers.get('n', n)):g} examples cannot be averaged")
     first = total is None
     if total is None:
-        total = Arrays({name: _aligned(tensor.size).reshape(tensor.shape) for name, tensor in add.items() if name != COUNT})
+        total = _empty_sum({name: tensor for name, tensor in add.items() if name != COUNT})
         total[COUNT] = np.zeros(())
     require_same(total, add)
     total = total.own()
@@ -105,6 +109,7 @@ def add_multiple(total: Array, tensor: Array, n: float, first: bool = False) -> 
         sums, part = totals[at : at + BLOCK], flat[at : at + BLOCK]
         product = sums if first else _scratch(get_ident())[: len(part)]
         product[:] = part
+        note_read(part.nbytes)
         if exact and not first:
             axpy(n, product, sums)
             continue
@@ -138,6 +143,23 @@ def _to_grid(steps: Array) -> Array:
 def _scratch(thread: int) -> Array:
     """One block for a thread of ops."""
     return _aligned(BLOCK)
+
+
+_spare_sum: deque[memoryview] = deque(maxlen=1)
+"""The memory of the last large sum that nothing uses any more: writing into new pages takes longer than adding does."""
+
+
+def _empty_sum(like: dict[str, Array]) -> Arrays:
+    """Arrays of these shapes in float64, with any values."""
+    *starts, size = running_sums((-(-tensor.size // 8) * 8 for tensor in like.values()), initial=0)
+    if not is_large(4 * size):
+        return Arrays({name: _aligned(tensor.size).reshape(tensor.shape) for name, tensor in like.items()})
+    memory = _spare_sum.pop() if _spare_sum else memoryview(b"")
+    if len(memory) != 8 * size:
+        memory = allocate(8 * size)
+    flat = np.frombuffer(memory, np.float64)
+    finalize(flat, _spare_sum.append, memory)  # every view of the sum keeps `flat` alive
+    return Arrays({name: flat[start:][: tensor.size].reshape(tensor.shape) for start, (name, tensor) in zip(starts, like.items(), strict=True)})
 
 
 def _aligned(size: int) -> Array:

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from fog_common.buffers import note_read
 from fog_common.errors import OpError
 from fog_learning.core.array_backend import ArrayBackend
 from fog_learning.core.arrays import Array, Arrays, blocks_of, narrowed, widened
@@ -169,6 +170,7 @@ def blocks(rows: Sequence[Array]) -> Iterator[tuple[int, Array]]:
     flat, step = [row.reshape(-1) for row in rows], max(256, SPAN // len(rows))
     for first in range(0, len(flat[0]), step):
         block = np.stack([row[first : first + step] for row in flat])
+        note_read(block.nbytes)
         yield first, block if block.dtype == np.float32 else widened(block)
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from fog_common.buffers import PIECE_BYTES, note_read
 from fog_common.errors import OpError
 from fog_learning.core.array_backend import ArrayBackend
 from fog_learning.core.arrays import BFLOAT16, Array, Arrays, blocks_of
@@ -45,4 +46,7 @@ def is_finite(tensor: Array) -> bool:
     memory for a result; `isfinite` is asked only if the sum is too large.
     """
     flat, half = tensor.reshape(-1), (tensor.size + 1) // 2
+    if flat.nbytes > PIECE_BYTES:
+        return all(is_finite(flat[at : at + PIECE_BYTES // 8]) for at in range(0, len(flat), PIECE_BYTES // 8))
+    note_read(flat.nbytes)
     return (flat.dtype == np.float32 and isfinite(np.vdot(flat[:half], flat[len(flat) - half :]))) or bool(np.isfinite(flat).all())

@@ -260,19 +260,24 @@ def train_round(
     source: RowSource | None = None,
     criterion: Measure | None = None,
     slope: Slope | None = None,
+    on_loaded: Callable[[], None] | None = None,
+    packed: bool = False,
 ) -> tuple[Weights, float]:
     """Train on the slot's batches of these steps with a new optimiser, and return the weights and the mean loss.
 
-    weights: as in Models.load. lr, rounds: as of `rates_of`. source: as of `steps_of`. criterion: as of `slope_of`. The others: as of `descend`.
+    weights: as in Models.load. lr, rounds: as of `rates_of`. source: as of `steps_of`. criterion: as of `slope_of`. packed: as of Models.weights_of.
+    on_loaded: is called once `weights` is needed no more. The others: as of `descend`.
     """
     module = backend.models.training()
     backend.models.load(module, *weights)
+    if on_loaded is not None:
+        on_loaded()
     if criterion is None and not backend.job.train.plain_loss:
         criterion = criterion_of(backend, (source or backend.rows).train(slot).y)
     with torch.inference_mode(criterion is None and _dense(backend, module) is not None):
         batches, rates = seeded(backend, slot, steps, source), rates_of(backend, steps, lr, rounds)
         loss = descend(backend, module, batches, rates, None, prox_mu, correction, slope=slope or slope_of(backend, module, criterion=criterion))
-    return backend.models.weights_of(module), loss
+    return backend.models.weights_of(module, packed), loss
 
 
 def check_finite(backend: TensorBackend, weights: Mapping[str, arrays.Array], steps: int) -> None:
@@ -350,13 +355,15 @@ def descend(
         loss, gradients = slope(x, y)
         if prox_mu:
             with torch.no_grad():
-                pairs = zip(gradients, parameters, anchor, strict=True)
-                gradients = [None if g is None else g.add_(p - start, alpha=prox_mu) for g, p, start in pairs]
+                gradients = [
+                    None if g is None else g.add_(p - start, alpha=prox_mu) for g, p, start in zip(gradients, parameters, anchor, strict=True)
+                ]
         if correction is not None:
             with torch.no_grad():
                 pulls = [correction[name].to(backend.device) for name, _ in named]
                 gradients = [c if g is None else g.add_(c) for g, c in zip(gradients, pulls, strict=True)]
         update(named, gradients, state, backend.job.train, rate, before + count)
+        del gradients  # or the next step would make its own beside them
         total += loss.item() if loss.is_cpu else loss.detach().double()  # reading a number waits for a GPU
     if opt is not None:
         opt[STEPS] += count

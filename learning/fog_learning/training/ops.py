@@ -11,7 +11,7 @@ from torch import Tensor
 
 from fog_learning.core.arrays import TRACE, blocks_of
 from fog_learning.core.backend import OpResult
-from fog_learning.core.op import Arguments
+from fog_learning.core.op import CONSUME, Arguments
 from fog_learning.core.torch_weights import Weights, as_arrays, only
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.strategies.fedavg import on_grid
@@ -38,7 +38,7 @@ def train(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
     the outputs. without: the outputs' `weights` lacks these blocks, they are in `own`; inputs: what `weights` lacks comes from `own`.
     gain: the way from `weights` is multiplied by it, and `norm` is its Euclidean length before that.
     shared: rows of others, on which the node trains as on its own. correction: added to every gradient. tracking = 1: `weights` holds, beside the model, `z/NAME` = (before - after) / (steps lr). Gives the slot's number of training rows, and the mean loss of the batches.
-    slope: in place of the gradients of the job's loss.
+    slope: in place of the gradients of the job's loss. consume: see `fog_learning.core.op.CONSUME`.
     """
     slot, source = backend.slot_of(task, numbers), SharedRows(backend, inputs["shared"]) if "shared" in inputs else None
     steps = steps_of(backend, slot, int(numbers.get("round", 1)), int(numbers["steps"]), source)
@@ -46,11 +46,25 @@ def train(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
         steps = range(int(numbers["first_step"]), int(numbers["first_step"]) + int(numbers["steps"]))
     layers, without = blocks_of(numbers.get("layers")), blocks_of(numbers.get("without"))
     lr, prox_mu, start = float(numbers.get("lr", backend.job.train.lr)), float(numbers.get("prox_mu", 0.0)), (inputs.get("own"), inputs["weights"])
-    weights, loss = train_round(backend, slot, start, steps, lr=lr, prox_mu=prox_mu, correction=inputs.get("correction"), source=source, slope=slope)
+    tracks = bool(int(numbers.get("tracking", 0)))
+    free = inputs["weights"].clear if CONSUME in numbers and not (tracks or "gain" in numbers) else None
+    weights, loss = train_round(
+        backend,
+        slot,
+        start,
+        steps,
+        lr=lr,
+        prox_mu=prox_mu,
+        correction=inputs.get("correction"),
+        source=source,
+        slope=slope,
+        on_loaded=free,
+        packed=not (tracks or layers or without),
+    )
     trained = backend.models.tensors(backend.models.module()).trained
     measured = {"norm": _stretch(weights, inputs["weights"], trained, float(numbers["gain"]))} if "gain" in numbers else {}
     check_finite(backend, on_grid(as_arrays(weights)), len(steps))
-    if int(numbers.get("tracking", 0)):
+    if tracks:
         weights.update({TRACE + name: (inputs["weights"][name] - weights[name]) / (len(steps) * lr) for name in trained})
     outputs = {"weights": weights}
     if layers or without:
@@ -73,7 +87,7 @@ def _stretch(weights: Weights, start: Mapping[str, Tensor], trained: Iterable[st
 def try_train(backend: TensorBackend, slot: int) -> None:
     """One step, whose update must fit into a letter."""
     weights = backend.models.weights_of(backend.models.module())
-    backend.encode(train(backend, "", {"weights": weights}, {"slot": slot, "first_step": 0, "steps": 1})[0]["weights"])
+    backend.encode(train(backend, "", {"weights": weights}, {"slot": slot, "first_step": 0, "steps": 1, CONSUME: 1})[0]["weights"])
 
 
 def track(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:

@@ -52,7 +52,7 @@ class BufferBook(StandinBackend):
 
     @staticmethod
     def encode(value: Any) -> bytearray:
-        return Arrays.encode(value)
+        return bytearray(Arrays.encode(value))
 
     def decode(self, content: bytes | bytearray | memoryview) -> Any:
         return Arrays.decode(content)

@@ -6,7 +6,9 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-MOST_FILE_BYTES: Final = 2 << 30
+from fog_common.buffers import MOST_BYTES
+
+MOST_FILE_BYTES: Final = MOST_BYTES
 """Of a file that the coordinator takes."""
 
 

@@ -5,14 +5,18 @@ from __future__ import annotations
 from typing import Final, Literal
 
 from msgspec import UNSET, Struct, UnsetType, field
+from msgspec.structs import replace
 
+from fog_common.buffers import is_large
 from fog_common.runtime.machine import (
     WHOLE,
+    Blob,
     Cancel,
     Command,
     Delivered,
     Event,
     Failed,
+    Handle,
     Joined,
     Machine,
     Measure,
@@ -34,6 +38,7 @@ from fog_learning.compression.error_feedback import SentUpdate
 from fog_learning.compression.held import first
 from fog_learning.compression.messages import CHANGES
 from fog_learning.core.evaluation_sums import first_metric
+from fog_learning.core.op import CONSUME
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import Adaptation
 from fog_learning.protocols.offload.sharing.sharer import SampleSharer
@@ -64,6 +69,8 @@ class TrainerOps(Struct, frozen=True):
 AVERAGING: Final = TrainerOps()
 
 
+CONSUMED: Final = Handle("~consumed")
+"""Stands for the weights of a call after the training op has taken them."""
 UNDONE: Final = WHOLE
 """Newest trainings that a trainer can undo; as many updates stay in its spool."""
 
@@ -226,6 +233,8 @@ class Trainer(Machine):
         if call.round.train:
             skipping = self.channel.skip(number, call.round.model, ("encoded", number), call.round.up)
             commands += [skipping] if skipping else self._train(call.round, weights)
+            if isinstance(call.round, RoundCall) and self._is_frugal(model):
+                self.doing = Called(call.sender, replace(call.round, weights=CONSUMED))
         return commands
 
     def _train(self, call: RoundCall | CodedCall, inputs: dict[str, Ref]) -> list[Command]:
@@ -237,6 +246,8 @@ class Trainer(Machine):
             "prox_mu": self.plan.prox_mu,
             **gained(call.gain),
         }
+        if self._is_frugal(inputs["weights"]):
+            numbers[CONSUME] = 1
         shared = {} if self.sharer is None else self.sharer.refs()
         return [Run((self.ops or AVERAGING).train, inputs | shared, ("trained", call.number), numbers)]
 
@@ -268,8 +279,8 @@ class Trainer(Machine):
         if self.late == "drop" and after and (self.newest, self.branch) != (number, branch):
             return [Measure("updates", 1, "late"), *after]  # the round is closed or called anew, so the update would not count
         keep = number + self.late_rounds if self.late == "accept" else number
-        save, send = Save(self._label(number)), Send(sender, update, keep=keep)
-        return [*((send, save) if self._repeatable else (save, send)), *told, *measure_loss(numbers), *after]
+        send = Send(sender, update, latest=True) if self._repeatable and call.model == CONSUMED else Send(sender, update, keep=keep)
+        return [*(() if self._repeatable else (Save(self._label(number)),)), send, *told, *measure_loss(numbers), *after]
 
     def _completed(self, update: Update) -> tuple[Update, list[Command]]:
         """The update with what a method adds to it, and the messages that follow it."""
@@ -281,8 +292,12 @@ class Trainer(Machine):
 
     @property
     def _repeatable(self) -> bool:
-        """Whether a call is all that it takes to make its update again, which then travels while it is saved (ADR 27)."""
+        """Whether a call is all that it takes to make its update again, which is then never saved (ADR 27)."""
         return self.late == "drop" and not self.keeps and not self.undo and self.sharer is None
+
+    def _is_frugal(self, model: Ref) -> bool:
+        """Whether the trainer lets go of the model once it is loaded, and of the update once it has arrived (ADR 65)."""
+        return isinstance(model, Blob) and is_large(model.size) and self._repeatable and self.compressed is None and self.ops is UNSET
 
     def _failed(self, what: str, why: str, now: float) -> list[Command]:
         assert self.doing is not None

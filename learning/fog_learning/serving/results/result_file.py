@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import mmap
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import msgspec
-from blake3 import blake3
 from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common import config
+from fog_common.buffers import content_digest, map_file
 from fog_common.errors import ConfigError, WireError
 from fog_common.formats import check_json_format
 from fog_common.ids import is_id
@@ -127,14 +126,14 @@ def mapped(path: Path) -> memoryview:
     """Map a file into memory, so that looking at its header reads no weights. Raises OSError if it cannot be opened, or is too large."""
     check_size(path, tensors.TensorLimits().max_bytes)
     with path.open("rb") as file:
-        return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if path.stat().st_size else b"")
+        return map_file(file)
 
 
 def _card_beside(path: Path, content: tensors.Buffer) -> ModelCard | None:
     beside = path.with_suffix(".json")
     try:
         text = beside.read_bytes()
-        if str(blake3(content).hexdigest()).encode() not in text:
+        if content_digest(content).encode() not in text:
             return None
         check_json_format(str(beside), text)
         figures = msgspec.json.decode(text, type=_Figures)

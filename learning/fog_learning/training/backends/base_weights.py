@@ -34,7 +34,7 @@ class StoredWeights(Struct, frozen=True):
     frozen: frozenset[str] = frozenset()
 
 
-def whole_file(arrays: Arrays, untrained: Collection[str], frozen: Collection[str] = ()) -> bytearray:
+def whole_file(arrays: Arrays, untrained: Collection[str], frozen: Collection[str] = ()) -> bytearray | memoryview:
     """Content of a file with all that a node without torch must know of a model."""
     names = {UNTRAINED: untrained, **({FROZEN: frozen} if frozen else {})}
     return arrays.encode({key: msgspec.json.encode(sorted(each)).decode() for key, each in names.items()})

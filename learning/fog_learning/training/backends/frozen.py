@@ -42,7 +42,7 @@ class FrozenBase:
         """Return the names that a job with these inputs leaves out of its weights."""
         return self.omittable if inputs is not None and inputs.frozen == self.digest else frozenset()
 
-    def complete(self, content: Buffer) -> bytearray | None:
+    def complete(self, content: Buffer) -> bytearray | memoryview | None:
         """Join encoded weights with the base. Returns the whole model, encoded; None if the weights lack nothing of the base."""
         if not self.omittable or self.omittable <= (given := Arrays.decode(content)).keys():
             return None

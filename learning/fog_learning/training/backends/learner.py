@@ -123,7 +123,7 @@ class LearnerBackend:
             on_grid(outputs["weights"])
         return outputs, {**answer["numbers"], "examples": float(answer.get("examples") or self.count_rows(slot)), **scaled}
 
-    def encode(self, value: Arrays) -> bytearray:
+    def encode(self, value: Arrays) -> bytearray | memoryview:
         return value.encode()
 
     def decode(self, content: Any) -> Arrays:
@@ -134,7 +134,7 @@ class LearnerBackend:
         if self._process is not None:
             self._process.close()
 
-    def complete(self, content: Any) -> bytearray | None:
+    def complete(self, content: Any) -> bytearray | memoryview | None:
         """The job's result, without what its strategy sends beside the model."""
         if self.job.strategy is UNSET:
             return None

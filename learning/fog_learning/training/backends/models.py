@@ -9,9 +9,12 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from fog_common.buffers import is_large, note_read
 from fog_common.errors import OpError
+from fog_common.program.heap import return_freed_memory
 from fog_common.wire.inputs import Inputs
-from fog_learning.core.torch_weights import Weights, as_arrays, as_weights
+from fog_learning.core.arrays import ARRAY_TYPES, Arrays
+from fog_learning.core.torch_weights import NAMES, Weights, as_arrays, as_weights
 from fog_learning.data.columns import is_widened
 from fog_learning.data.streams import stream
 from fog_learning.job.sections import JobFile
@@ -187,15 +190,23 @@ class Models:
         with torch.no_grad():
             for name, tensor in state.items():
                 tensor.copy_(chosen[name] if name in chosen else self.first_weights()[name])
+                note_read(tensor.nbytes)
 
-    def weights_of(self, module: nn.Module) -> Weights:
+    def weights_of(self, module: nn.Module, packed: bool = False) -> Weights:
         """A copy of a module's tensors, in CPU memory, row by row whatever the module's memory format is: ops that add weights up need that.
 
         The `omitted` ones are left out. OpError if one of them has changed, since that change would be lost.
+        packed: large weights are made as by `Arrays.packed`, for a caller that adds and removes no tensor.
         """
-        weights = Weights()
-        for name, tensor in self.tensors(module).state.items():
-            if name not in self.omitted:
+        weights, state = Weights(), self.tensors(module).state
+        if packed and is_large(sum(tensor.nbytes for name, tensor in state.items() if name not in self.omitted)):
+            return_freed_memory()  # of the gradients
+            forms = {name: (ARRAY_TYPES[NAMES[tensor.dtype]], tuple(tensor.shape)) for name, tensor in state.items() if name not in self.omitted}
+            weights = as_weights(Arrays.packed(forms))
+        for name, tensor in state.items():
+            if name in weights:
+                weights[name].copy_(tensor)
+            elif name not in self.omitted:
                 weights[name] = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)
             elif not same_bits(tensor.cpu(), self.first_weights()[name]):
                 raise OpError(

@@ -27,7 +27,7 @@ from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec, Shape, is_own, model_name
 from fog_learning.models.groups import GROUP
-from fog_learning.models.initial_weights import first_weights
+from fog_learning.models.initial_weights import draw_weights
 from fog_learning.training.backends.base_weights import StoredWeights, fitted, load_weights
 from fog_learning.training.backends.frozen import NO_BASE, frozen_base, may_have_base, without
 from fog_learning.training.backends.outline import SAY_SHAPE, encoded_spec, job_dataset, method_problems, model_spec
@@ -85,7 +85,7 @@ class PlainBackend:
             return run_plain(self, row, task, inputs, numbers)
         return self._engine("torch" if row.engine == "plain" else row.engine).run(op, task, inputs, numbers)
 
-    def encode(self, value: Any) -> bytes | bytearray:
+    def encode(self, value: Any) -> bytes | bytearray | memoryview:
         return value.encode() if isinstance(value, Arrays) else self._engines["torch"][0].encode(value)
 
     def decode(self, content: Any) -> Arrays:
@@ -97,7 +97,7 @@ class PlainBackend:
     def frozen(self) -> str | UnsetType:
         return self._base.digest
 
-    def complete(self, content: Buffer) -> bytearray | None:
+    def complete(self, content: Buffer) -> bytearray | memoryview | None:
         return self._base.complete(content)
 
     # -- ArrayBackend ----------------------------------------------------------------------
@@ -116,10 +116,11 @@ class PlainBackend:
     def _first(self) -> Arrays:
         """Of the whole model. Made anew each time, since a job asks once."""
         stored = self._stored
-        drawn = stored.arrays if stored is not None and is_own(self.job.model) else first_weights(self._encoded_spec, seed=self.job.seed)
-        state = Arrays.packed({name: (self.dtype_of(name), array.shape) for name, array in drawn.items()})
-        for name, array in drawn.items():
-            state[name][...] = array
+        own = stored.arrays if stored is not None and is_own(self.job.model) else None
+        shapes = self._encoded_spec.parameter_shapes() if own is None else {name: array.shape for name, array in own.items()}
+        state = Arrays.packed({name: (self.dtype_of(name), shape) for name, shape in shapes.items()})
+        if own is None:  # otherwise the file has every tensor
+            draw_weights(self._encoded_spec, lambda name, _: state[name], seed=self.job.seed)
         return state if stored is None else fitted(self.job.model["weights"], stored, state, self._name, self.untrained)
 
     def dtype_of(self, name: str) -> np.dtype[Any]:

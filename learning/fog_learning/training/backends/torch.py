@@ -161,7 +161,7 @@ class TorchBackend:
                 outputs[name] = inputs[name] if value is arrays.get(name) else as_weights(value)
         return outputs, measured
 
-    def encode(self, value: Weights) -> bytearray:
+    def encode(self, value: Weights) -> bytearray | memoryview:
         return encode(value)
 
     def decode(self, content: bytes | bytearray | memoryview) -> Weights:
@@ -173,7 +173,7 @@ class TorchBackend:
     def frozen(self) -> str | UnsetType:
         return self._found.base.digest
 
-    def complete(self, content: Buffer) -> bytearray | None:
+    def complete(self, content: Buffer) -> bytearray | memoryview | None:
         return self._found.base.complete(content)
 
     # -- ArrayBackend ----------------------------------------------------------------------
