@@ -20,7 +20,7 @@ from fog_common.files.sending import PieceSender
 from fog_common.files.store import FileStore
 from fog_common.program.sizes import check_size
 from fog_common.wire import topics
-from fog_common.wire.api.files import MOST_FILE_BYTES
+from fog_common.wire.api.files import MOST_FILE_BYTES, MOST_ONNX_BYTES
 from fog_common.wire.api.verbs import OpenFile, PutFile, ReadUpload
 from fog_common.wire.pieces import PieceLack
 from fog_common.wire.serving import StoredFile
@@ -33,14 +33,14 @@ REOPEN_S: Final = 3.0
 """Silence after which a download asks for the file again: a coordinator that has restarted does not know the session."""
 
 
-def check_upload(file: Path) -> None:
-    """ConfigError unless this is a file that the coordinator would take by its size. Nothing is read."""
+def check_upload(file: Path, served: bool = False) -> None:
+    """ConfigError unless this is a file that the coordinator would take by its size. Nothing is read. served: it is to become an ONNX model."""
     try:
-        check_size(file, MOST_FILE_BYTES)
+        check_size(file, MOST_ONNX_BYTES if served else MOST_FILE_BYTES)
     except FileNotFoundError:
         raise ConfigError(f"{file}: no such file") from None
     except OSError as error:
-        hint = "; push the shards of a larger model under separate names" if error.errno == errno.EFBIG else ""
+        hint = " for a model that is served; larger safetensors can be pushed with --weights" if served and error.errno == errno.EFBIG else ""
         raise ConfigError(f"{file} cannot be pushed: {error.strerror}{hint}") from None
 
 

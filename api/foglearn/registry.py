@@ -216,7 +216,7 @@ def model_source(file: Path, given: Supplied | None = None, note: Callable[[str]
     """
     if file.suffix not in (".onnx", ".safetensors"):
         raise ConfigError(f"{file}: expected a .onnx or .safetensors file")
-    check_upload(file)
+    check_upload(file, served=True)
     if file.suffix == ".onnx":
         return _whole_onnx(file, note)
     from fog_learning.core.model_card import stored_card

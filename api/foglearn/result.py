@@ -6,6 +6,7 @@ import json
 import os
 import tempfile
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -93,7 +94,13 @@ def fetch(client: Client, job: str, folder: Path, round_: str = "") -> dict[str,
     Errors of the coordinator (JobFailed, ConfigError …); TimedOut if the weights stop coming.
     """
     check_folder(folder)
-    return write_result(client.ask(FetchResult(job, round_)), partial(_weights, client, folder), folder)
+    new = [place for place in (folder, *folder.parents) if not place.exists()]
+    try:
+        return write_result(client.ask(FetchResult(job, round_)), partial(_weights, client, folder), folder)
+    finally:
+        with suppress(OSError):  # unless something has come
+            for place in new:
+                place.rmdir()
 
 
 def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Path) -> dict[str, Any]:
@@ -175,9 +182,14 @@ def described(content: memoryview, card: ModelCard | None) -> tuple[bytes | memo
 def write_whole(path: Path, *parts: bytes | memoryview) -> None:
     """Write a file, whole or not at all."""
     draft = path.with_name(path.name + ".part")
-    with open(draft, "wb") as file:
-        for part in parts:
-            file.writelines(pieces(part))
-        file.flush()
-        os.fsync(file.fileno())
+    try:
+        with open(draft, "wb") as file:
+            for part in parts:
+                file.writelines(pieces(part))
+            file.flush()
+            os.fsync(file.fileno())
+    except OSError:
+        with suppress(OSError):
+            draft.unlink()  # it would keep the last room of a full disk
+        raise
     draft.replace(path)

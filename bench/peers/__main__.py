@@ -23,7 +23,7 @@ from bench.peers.trial import ROOT, Trial
 from fog_learning.data import DataError
 
 PAGE: Final = "docs/results/flower-and-flare.md"
-JOBS: Final = (("rounds", "kill"), ("mnist",))
+JOBS: Final = (("rounds", "kill"), ("mnist",), ("large",))
 """The parts that share a deployment and its job."""
 
 

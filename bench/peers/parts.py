@@ -1,4 +1,4 @@
-"""The measurements, the same code for every system. `rounds` and `mnist` submit a job; `kill` needs one that runs."""
+"""The measurements, the same code for every system. `rounds`, `large` and `mnist` submit a job; `kill` needs one that runs."""
 
 from __future__ import annotations
 
@@ -100,4 +100,4 @@ def _next_round(system: System, closed: int, limit_s: float = LIMIT_S, meanwhile
     return count
 
 
-PARTS: Final[dict[str, Callable[[System], Outcome]]] = {"rounds": rounds, "kill": kill, "mnist": mnist}
+PARTS: Final[dict[str, Callable[[System], Outcome]]] = {"rounds": rounds, "kill": kill, "mnist": mnist, "large": rounds}

@@ -36,6 +36,10 @@ ROWS: Final = (
     Row("rounds", "idle_server_mb", "memory of the server side: idle", "MB"),
     Row("rounds", "server_mb", "… peak in training", "MB"),
     Row("kill", "resume_s", "kill -9 of the server side and restart: rounds close again after", "s"),
+    Row("large", "round_s", "FedAvg round without learning, 25 M float32: time", "s"),
+    Row("large", "round_cpu_s", "… CPU time of all processes", "s"),
+    Row("large", "node_mb", "… peak memory of a node", "MB"),
+    Row("large", "server_mb", "… peak memory of the server side", "MB"),
 )
 
 

@@ -72,7 +72,7 @@ class Trial(msgspec.Struct, frozen=True):
 
 
 def _measure(trial: Trial, folder: Path) -> None:
-    workload = (workloads.mnist if "mnist" in trial.parts else workloads.bare_rounds)(folder, trial.blank.nodes)
+    workload = {"mnist": workloads.mnist, "large": workloads.large_rounds}.get(trial.parts[0], workloads.bare_rounds)(folder, trial.blank.nodes)
     variables = VARIABLES | {
         "PATH": f"{trial.environment}/bin:{os.environ['PATH']}",
         "PYTHONPATH": str(ROOT),

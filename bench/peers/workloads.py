@@ -1,4 +1,4 @@
-"""The two jobs of the comparison. Each function writes the nodes' rows and the first weights to a folder."""
+"""The jobs of the comparison. Each function writes the nodes' rows and the first weights to a folder."""
 
 from __future__ import annotations
 
@@ -31,6 +31,13 @@ def bare_rounds(folder: Path, nodes: int) -> Workload:
     """One step on one example with 1 M parameters: the nearest that a job comes to a round without learning."""
     workload = Workload(str(folder), nodes, ENDLESS, [1, 8, 8], [963, 963], 10, local_steps=1, batch_size=1, lr=0.001, shift=0.0, divide=16.0)
     return _write(workload, dataset("digits"))
+
+
+def large_rounds(folder: Path, nodes: int) -> Workload:
+    """The same with 25 M parameters. They lie in 25 layers, because FLARE streams tensor by tensor and would gain nothing from one wide layer."""
+    return _write(
+        Workload(str(folder), nodes, ENDLESS, [1, 8, 8], [998] * 26, 10, 1, 1, lr=0.001, shift=0.0, divide=16.0, streams=True), dataset("digits")
+    )
 
 
 def mnist(folder: Path, nodes: int) -> Workload:

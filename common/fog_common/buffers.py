@@ -10,7 +10,8 @@ from weakref import WeakValueDictionary
 
 from blake3 import blake3
 
-LARGE_BYTES: Final = 8 << 20
+LARGE_BYTES = 8 << 20
+"""Read by `is_large` alone, so that fault campaigns can lower it."""
 MOST_BYTES: Final = 250 << 30
 """Of a model or a stored file. A transfer numbers at most 2^20 chunks, which have 256 KiB each."""
 PIECE_BYTES: Final = 2 << 20

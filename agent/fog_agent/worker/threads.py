@@ -60,7 +60,6 @@ from fog_common.runtime.requests import Offering, Requested, Respond
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.messages import DesiredJob
-from fog_common.wire.planes import WRITTEN
 from fog_learning.core.backend import Backend
 from fog_learning.serving.inference.messages import InferReply, InferRequest
 
@@ -242,7 +241,7 @@ class Worker:
                         self.core.on_congested()
                     case PublishFrame(topic, payload, _):
                         with contextlib.suppress(TooLarge):  # the broker takes less since it is back: its `Connected` follows
-                            self._connection.queue(topic, payload)
+                            self._connection.queue(topic, payload, copy=False)
                         published_bytes += len(topic) + len(payload)
                     case Compute():
                         self._ops.put(effect, lender)
@@ -337,7 +336,7 @@ class Worker:
         if self._setup.metrics:
             report.state.counters["cpu_seconds"] = child.process_time()
             if self._space is not None:
-                report.state.counters[WRITTEN] = float(self._store.written_bytes + self._space.written_bytes)
+                report.state.gauges["disk_written_bytes"] = float(self._store.written_bytes + self._space.written_bytes)
             report.state.gauges["rss_bytes"] = self._rss_bytes()
         with contextlib.suppress(OSError):  # the daemon is gone: the reader thread ends the worker
             pipe.send(self._sock, report)

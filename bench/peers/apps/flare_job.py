@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Final
 
 from nvflare.app_common.workflows.fedavg import FedAvg
+from nvflare.client.config import ExchangeFormat
 from nvflare.job_config.api import FedJob
 from nvflare.job_config.script_runner import FrameworkType, ScriptRunner
 
@@ -17,7 +18,24 @@ if __name__ == "__main__":
     workload = Workload.from_environment()
     job = FedJob(name="bench", min_clients=workload.nodes)
     persistor = job.to_server(ArrayPersistor(), id="persistor")
-    job.to_server(FedAvg(num_clients=workload.nodes, num_rounds=workload.rounds, persistor_id=persistor, task_check_period=POLL_S))
+    job.to_server(
+        FedAvg(
+            num_clients=workload.nodes,
+            num_rounds=workload.rounds,
+            persistor_id=persistor,
+            task_check_period=POLL_S,
+            enable_tensor_disk_offload=workload.streams,
+            memory_gc_rounds=int(workload.streams),
+        )
+    )
     job.to_server({"server": {"task_request_interval": POLL_S}})
-    job.to_clients(ScriptRunner(script=str(Path(__file__).with_name("flare_client.py")), framework=FrameworkType.NUMPY))
+    framework, exchanged = (FrameworkType.PYTORCH, ExchangeFormat.PYTORCH) if workload.streams else (FrameworkType.NUMPY, ExchangeFormat.NUMPY)
+    job.to_clients(
+        ScriptRunner(
+            script=str(Path(__file__).with_name("flare_client.py")),
+            framework=framework,
+            server_expected_format=exchanged,
+            memory_gc_rounds=int(workload.streams),
+        )
+    )
     job.export_job(str(Path.cwd()))

@@ -1,4 +1,4 @@
-"""The persistor of FLARE's server. FLARE's own persistor for torch models would make the server import torch."""
+"""The persistor of FLARE's server. FLARE's own persistor for torch models would always make the server import torch."""
 
 from nvflare.apis.fl_context import FLContext
 from nvflare.app_common.abstract.model import ModelLearnable, ModelLearnableKey, make_model_learnable
@@ -9,7 +9,15 @@ from bench.peers.apps.workload import Workload
 
 class ArrayPersistor(ModelPersistor):
     def load_model(self, fl_ctx: FLContext) -> ModelLearnable:
-        return make_model_learnable(Workload.from_environment().model(), {})
+        workload = Workload.from_environment()
+        if not workload.streams:
+            return make_model_learnable(workload.model(), {})
+        import torch
+        from nvflare.app_opt.pt.decomposers import TensorDecomposer
+        from nvflare.fuel.utils import fobs
+
+        fobs.register(TensorDecomposer)
+        return make_model_learnable({name: torch.from_numpy(value) for name, value in workload.model().items()}, {})
 
     def save_model(self, model: ModelLearnable, fl_ctx: FLContext) -> None:
         Workload.from_environment().close_round(model[ModelLearnableKey.WEIGHTS])

@@ -21,12 +21,12 @@ class Trainer:
         self.rows = len(self._y)
 
     def train(self, start: Arrays, round: int) -> Arrays:
-        """The weights after the local steps, at most one epoch. round: from 1.
+        """The weights after the local steps, at most one epoch. round: from 1. Tensors in `start` are trained in place.
 
         The step is written out, as in foglearn: torch.optim would make the peers import torch's compiler.
         """
         workload = self._workload
-        weights = {name: torch.tensor(value, requires_grad=True) for name, value in start.items()}
+        weights = {name: (value if isinstance(value, torch.Tensor) else torch.tensor(value)).requires_grad_() for name, value in start.items()}
         order = torch.from_numpy(np.random.default_rng([self._slot, round]).permutation(self.rows))
         for batch in order[: workload.local_steps * workload.batch_size].split(workload.batch_size):
             functional.cross_entropy(scores(workload, weights, self._x[batch]), self._y[batch]).backward()

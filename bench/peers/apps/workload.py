@@ -31,6 +31,8 @@ class Workload:
     lr: float
     shift: float
     divide: float
+    streams: bool = False
+    """FLARE streams tensors and offloads updates to its disk. It does so only for torch's tensors."""
 
     @classmethod
     def from_environment(cls) -> Workload:

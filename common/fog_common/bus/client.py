@@ -60,9 +60,13 @@ class PlainClient(paho.Client):
             self.hung_up = True
         return self.amid_packet
 
-    def publish_once(self, topic: str, payload: bytes, retain: bool) -> None:
+    def publish_once(self, topic: str, payload: bytes | bytearray, retain: bool) -> None:
         """Queue a message with QoS 0, behind all packets that wait."""
         self.publish(topic, payload, 0, retain)
+
+    def gather(self) -> bool:
+        """Before a poll: let the socket count as readable only when most of the begun packet is there. True if it does so now."""
+        return False
 
     def adopt_keepalive(self, seconds: int) -> None:
         """Use the broker's Server Keep Alive, as MQTT 5 demands (3.2.2.3.14). paho does so from 2.2 on; 2.1 has no public way while connected."""
@@ -77,7 +81,8 @@ class PahoClient(PlainClient):
         self._v5 = self.protocol == paho.MQTTv5
         self._reader = PacketReader(self._v5)
         self._for_paho = io.BytesIO()
-        self._unsent: list[bytes | memoryview] = []
+        self._low_water = 1
+        self._unsent: list[bytes | bytearray | memoryview] = []
         """Heads and payloads; they are older than all packets that wait in paho."""
 
     @property
@@ -109,14 +114,24 @@ class PahoClient(PlainClient):
                 return False
         return len(data) == wanted
 
-    def publish_once(self, topic: str, payload: bytes, retain: bool) -> None:
+    def publish_once(self, topic: str, payload: bytes | bytearray, retain: bool) -> None:
         """Queue a message with QoS 0, behind all packets that wait."""
         if super().want_write():
             self.publish(topic, payload, 0, retain)
-        elif isinstance(self.socket(), ssl.SSLSocket):  # it writes one buffer at a time
-            self._unsent.append(publish_head(topic, len(payload), retain, self._v5) + payload)
+        elif isinstance(self.socket(), ssl.SSLSocket):  # it writes one buffer at a time, so the head is joined with the first record's worth
+            head, view = publish_head(topic, len(payload), retain, self._v5), memoryview(payload)
+            self._unsent += filter(None, (head + view[: RECORD_BYTES - len(head)], view[RECORD_BYTES - len(head) :]))
         else:
             self._unsent += publish_head(topic, len(payload), retain, self._v5), payload
+
+    def gather(self) -> bool:
+        """Waking for each segment costs more than reading it. TLS may have taken a record from the socket already, so that is not waited for."""
+        wanted = max(1, min(self._reader.missing, LONGEST_READ) - RECORD_BYTES)
+        if wanted != self._low_water and isinstance(sock := self.socket(), socket.socket):
+            with contextlib.suppress(OSError):
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, wanted)
+                self._low_water = wanted
+        return self._low_water > 1
 
     def want_write(self) -> bool:
         return bool(self._unsent) or super().want_write()

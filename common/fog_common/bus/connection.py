@@ -221,6 +221,7 @@ class MqttConnection:
                 poll.register(polled, select.POLLIN)
             poll.modify(polled, select.POLLIN | select.POLLOUT if waiting else select.POLLIN)
             buffered = isinstance(sock, ssl.SSLSocket) and sock.pending() > 0
+            gathers = client.gather()
             self._turn.release()
             try:
                 ready = dict(poll.poll(0 if buffered or more else TICK_MS if self.up_at else TICK_MS // 10))
@@ -230,7 +231,7 @@ class MqttConnection:
                 continue
             if bell.fileno() in ready:
                 bell.answer()
-            if buffered or ready.get(polled, 0) & ~select.POLLOUT:
+            if buffered or gathers or ready.get(polled, 0) & ~select.POLLOUT:  # on a slow link, a part of a packet shows that it lives
                 self._read()
                 if self._options.gather_s and self.up_at and not (client.want_write() or client.amid_packet or self._line.queued_bytes):
                     bell.wait(self._options.gather_s)

@@ -109,14 +109,17 @@ class BusLine:
             self._changes.extend((one, None) for one in filters if self._filters.pop(one, None) is not None)
         self.bell.ring()
 
-    def publish(self, topic: str, payload: bytes | bytearray | memoryview, qos: int, retain: bool) -> None:
-        """Queue a message; the caller rings. TooLarge, or ValueError if the topic cannot be published on; nothing is queued then."""
+    def publish(self, topic: str, payload: bytes | bytearray | memoryview, qos: int, retain: bool, copy: bool = True) -> None:
+        """Queue a message; the caller rings. TooLarge, or ValueError if the topic cannot be published on; nothing is queued then.
+
+        copy: False if the caller never changes the payload again.
+        """
         if not topic or "+" in topic or "#" in topic or len(topic) > MAX_TOPIC:
             raise ValueError(f"not a topic to publish on: {topic[:80]!r}")
         size = payload.nbytes if isinstance(payload, memoryview) else len(payload)
         if size > self.max_payload:
             raise TooLarge(size, self.max_payload, f"message on {topic}")
-        letter = Queued(topic, bytes(payload), qos, retain)
+        letter = Queued(topic, bytes(payload) if copy or isinstance(payload, memoryview) else payload, qos, retain)
         with self._lock:
             self._queue.put(letter, self._up)
 

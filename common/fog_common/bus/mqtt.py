@@ -94,9 +94,9 @@ class MqttBus:
         self.line.publish(topic, payload, qos, retain)
         self.flush()
 
-    def queue(self, topic: str, payload: bytes | bytearray) -> None:
+    def queue(self, topic: str, payload: bytes | bytearray, copy: bool = True) -> None:
         """As `publish` with QoS 0, but the message may wait for `flush`: several of them wake the bus's thread once."""
-        self.line.publish(topic, payload, 0, False)
+        self.line.publish(topic, payload, 0, False, copy)
 
     def flush(self, here: bool = False) -> None:
         """here: write on this thread as far as that needs no waiting; waking the bus's thread takes longer than a small message."""

@@ -23,7 +23,7 @@ class Queued(Struct, eq=False):
     """One publish on its way."""
 
     topic: str
-    payload: bytes
+    payload: bytes | bytearray
     qos: int = 0
     retain: bool = False
     tries: int = 0

@@ -108,9 +108,10 @@ class Barrier:
             except OpError:
                 return ref
 
-        machine = map_refs(task.machine, durable)
+        lean = task.machine.stored()
+        machine = map_refs(lean or task.machine, durable)
         commands: list[Command] = []
-        for command in rest:
+        for command in () if lean else rest:
             if isinstance(command, Rewind) and command.label >= label:
                 break  # it leads to this Save
             if isinstance(command, RunOn):
@@ -123,7 +124,7 @@ class Barrier:
                 made |= {handle.name for handle in command.into.values()}
             commands.append(fixed)
         codebook, role, job_now, rounds = self._hosted.codebook, task.peer.role, task.job_now(now), task.closed.save()
-        kept, spooled = task.kept.save()
+        kept, spooled = ([], ()) if lean else task.kept.save()
         covered = self._hosted.covered
         record = codebook.encode_record(name, role, label, job_now, machine, commands, kept, task.wake_at, rounds, spooled, covered)
         if self._hosted.program.every_s and name == self._hosted.table.root:

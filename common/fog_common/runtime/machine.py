@@ -367,6 +367,11 @@ class Machine(Struct, kw_only=True):
         """The state for the copy of a Save, if that leaves out values; the task must be able to go on from it (ADR 40). Pure."""
         return None
 
+    def stored(self) -> Self | None:
+        """The state for a Save, if that leaves out an update which the task makes again when it is called (ADR 27). Such a Save holds neither the
+        spool nor the commands behind it. Pure."""
+        return None
+
     def figures(self) -> Numbers:
         """Root task only: numbers of the newest closed round, by default those of the state's `ledger`; {} before the first. Pure."""
         return dict(getattr(getattr(self, "ledger", None), "numbers", {}))

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from typing import Any, Protocol, runtime_checkable
 
-from blake3 import blake3
-
+from fog_common.buffers import content_digest
 from fog_common.errors import OpError
 from fog_common.runtime.machine import Blob, Handle, Ref
 from fog_common.transfer.blobs import Blobs
@@ -167,7 +166,7 @@ class Refs:
             self._one_time += 1
             digest = f"~{self._prefix}-{self._one_time}"
         else:
-            digest = str(blake3(content).hexdigest())
+            digest = content_digest(content)
         blob = Blob(digest, len(content))
         self.blobs.put(digest, content)
         self._encoded[key] = blob
@@ -181,7 +180,7 @@ class Refs:
             return blob
         if (given := self.blobs.get(blob.digest)) is None or (content := self._codec.complete(given)) is None:
             return blob
-        blob = Blob(str(blake3(content).hexdigest()), len(content))
+        blob = Blob(content_digest(content), len(content))
         self.blobs.put(blob.digest, content)
         return blob
 
@@ -190,7 +189,7 @@ class Refs:
         content = self.blobs.get(once.digest)
         if content is None:
             raise OpError(f"blob {once.digest[:40]} ({once.size} B) is not here")
-        blob = Blob(str(blake3(content).hexdigest()), len(content))
+        blob = Blob(content_digest(content), len(content))
         self.blobs.put(blob.digest, content)
         return blob
 

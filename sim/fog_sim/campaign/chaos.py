@@ -50,6 +50,7 @@ from typing import Any, Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from fog_common import buffers
 from fog_common.config import read
 from fog_common.wire.consent import Circle, RowPolicies
 from fog_coordinator.state.rules import Rules
@@ -134,6 +135,8 @@ class Scenario(Struct, frozen=True):
     sealed: bool = False
     loses_pause: bool = False
     """The job is paused, and the journal is lost meanwhile."""
+    large: bool = False
+    """Its small models are treated as large ones are."""
 
     @property
     def sites(self) -> list[str]:
@@ -327,6 +330,10 @@ UNPAUSED: Final[tuple[Kind, ...]] = (*ON_NODES, "kill_coordinator", "restart_bro
 LOST_PAUSES: Final = tuple(
     replace(scenario, name=f"paused-{scenario.name}", kinds=UNPAUSED, loses_pause=True) for scenario in (STAR, UPWARDS, AROUND, JOINED, ASYNC_SITES)
 )
+LARGE_MODELS: Final = (
+    *(replace(each, name=f"large-{each.name}", large=True) for each in (STAR, SAMPLED, UPWARDS)),
+    *(replace(each, name=f"seldom-{each.name}", job={**each.job, "checkpoint": {"every_s": 20}}, large=True) for each in (STAR, UPWARDS, BUFFERED)),
+)
 SCENARIOS: Final = (
     *(STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE),
     *(BUFFERED, BUFFERED_CODED, AROUND_CODED, AROUND_BRIEFLY, UPWARDS_CODED, SIDEWAYS_CODED, CODED, CODED_LATE, CODED_SAMPLED, CODED_AUTO),
@@ -347,20 +354,42 @@ SCENARIOS: Final = (
     *LEARNERS,
     *SITES_FAMILY,
     *LOST_PAUSES,
+    *LARGE_MODELS,
 )
 SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[..., serving.ServingRun]]]] = {
     serving.NAME: (serving.serving_schedule, serving.ServingRun),
     split.NAME: (split.split_schedule, split.SplitRun),
 }
 """Name -> (the schedule of a seed, its run), of the jobs that serve."""
-FAMILIES: Final = {"learners": LEARNERS, "paused": LOST_PAUSES, "sites": SITES_FAMILY}
-REPEATABLE: Final = (STAR.name, SAMPLED.name, LEARNER.name, "learner-sampled", "learner-strategy", "learner-tree", "learner-tree-adam", "paused-star")
+FAMILIES: Final = {"learners": LEARNERS, "paused": LOST_PAUSES, "sites": SITES_FAMILY, "large": LARGE_MODELS}
+REPEATABLE: Final = (
+    STAR.name,
+    SAMPLED.name,
+    LEARNER.name,
+    "learner-sampled",
+    "learner-strategy",
+    "learner-tree",
+    "learner-tree-adam",
+    "paused-star",
+    "large-star",
+    "large-sampled",
+    "seldom-star",
+)
 """Scenarios in which a run that counted every update ends with the weights of the undisturbed run."""
 BATCH: Final = 16
 
 
 def play(seed: int, schedule: Schedule, scenario: Scenario = STAR, reference: bytes | None = None) -> tuple[Played, bytes]:
     """(what happened, the final weights). reference: the undisturbed run's weights."""
+    usual = buffers.LARGE_BYTES
+    buffers.LARGE_BYTES = 0 if scenario.large else usual
+    try:
+        return _play(seed, schedule, scenario, reference)
+    finally:
+        buffers.LARGE_BYTES = usual
+
+
+def _play(seed: int, schedule: Schedule, scenario: Scenario, reference: bytes | None) -> tuple[Played, bytes]:
     books: list[Any] = []
 
     def backend(file: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, Costs]:

@@ -8,6 +8,8 @@ from msgspec import Struct
 
 from fog_common.buffers import MOST_BYTES
 
+MOST_ONNX_BYTES: Final = 2 << 30
+"""Of a model that is served: an ONNX file is one message of Protocol Buffers."""
 MOST_FILE_BYTES: Final = MOST_BYTES
 """Of a file that the coordinator takes."""
 

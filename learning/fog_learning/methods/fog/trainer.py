@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
-from msgspec import UNSET, UnsetType, field
+from typing import Self
 
+from msgspec import UNSET, UnsetType, field
+from msgspec.structs import replace
+
+from fog_common.buffers import is_large
 from fog_common.runtime.machine import (
+    Blob,
     Cancel,
     Command,
     Delivered,
@@ -141,6 +146,18 @@ class Leaf(Alarm, kw_only=True):
     def progress(self) -> int:
         return self.newest
 
+    def stored(self) -> Self | None:
+        """The checkpoint only tells which head has this round's update, so that no second cluster counts it."""
+        if not self._repeatable:
+            return None
+        return replace(self, newest=self.newest - 1, member=replace(self.member, weights=None, call=None, brought={}))
+
+    @property
+    def _repeatable(self) -> bool:
+        """Whether a call is all that it takes to make the update again. Neighbours that average need it without a call."""
+        stateful = self.stock or self.sharer or self.compressed or self.blocks.deep or (self.state and self.state.is_used)
+        return not stateful and self.member.call is not None and not self.member.call.d2d
+
     def _called(self, call: Call) -> list[Command]:
         if self.next is not None and self.next.head == call.head and (call.line, call.number) < (self.next.line, self.next.number):
             return []  # a copy of an older call, relayed by a slow neighbour
@@ -229,6 +246,8 @@ class Leaf(Alarm, kw_only=True):
             return [Save(self.saved), Send(call.head, NoContribution(call.number, call.line, "no rows to process", empty=True), latest=True), *told]
         self.member.stamps, self.member.evaluation = UNSET, _sums(self.scores)
         given = self.member.give(call, weights, examples, Slots.of(self.slot), reported(numbers), (), era, used)
+        if self._repeatable and isinstance(call.weights, Blob) and is_large(call.weights.size):  # a spool would hold the last two in memory
+            given = [replace(each, keep=None, latest=True) if isinstance(each, Send) else each for each in given]
         return [Save(self.saved), *given, *told, *measure_loss(numbers)]
 
     def _go_on(self, now: float) -> list[Command]:

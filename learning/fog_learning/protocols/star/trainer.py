@@ -279,7 +279,7 @@ class Trainer(Machine):
         if self.late == "drop" and after and (self.newest, self.branch) != (number, branch):
             return [Measure("updates", 1, "late"), *after]  # the round is closed or called anew, so the update would not count
         keep = number + self.late_rounds if self.late == "accept" else number
-        send = Send(sender, update, latest=True) if self._repeatable and call.model == CONSUMED else Send(sender, update, keep=keep)
+        send = Send(sender, update, latest=True, once=True) if self._repeatable and call.model == CONSUMED else Send(sender, update, keep=keep)
         return [*(() if self._repeatable else (Save(self._label(number)),)), send, *told, *measure_loss(numbers), *after]
 
     def _completed(self, update: Update) -> tuple[Update, list[Command]]:

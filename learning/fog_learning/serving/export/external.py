@@ -7,7 +7,7 @@ from pathlib import Path
 from onnx import ModelProto, TensorProto
 
 from fog_common.errors import ConfigError
-from fog_common.wire.api.files import MOST_FILE_BYTES
+from fog_common.wire.api.files import MOST_ONNX_BYTES
 from fog_common.wire.text import printable
 from fog_learning.serving.export.graph import protobuf_parts
 
@@ -23,8 +23,8 @@ def joined_model(file: Path) -> tuple[bytes, list[str]] | None:
         return None
     try:
         pieces = [_piece(file, tensor) for tensor in tensors]
-        if (size := file.stat().st_size + sum(length for *_, length in pieces)) >= MOST_FILE_BYTES:
-            raise ConfigError(f"{file} has {size >> 20} MiB with its external data; a model can have {MOST_FILE_BYTES >> 20} MiB")
+        if (size := file.stat().st_size + sum(length for *_, length in pieces)) >= MOST_ONNX_BYTES:
+            raise ConfigError(f"{file} has {size >> 20} MiB with its external data; a model can have {MOST_ONNX_BYTES >> 20} MiB")
         for tensor, (path, offset, length) in zip(tensors, pieces, strict=True):
             with path.open("rb") as stream:
                 stream.seek(offset)

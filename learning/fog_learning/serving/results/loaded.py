@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import torch
 from msgspec import UNSET
@@ -16,7 +16,7 @@ from fog_common.program.sizes import read_at_most
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.inputs import InputColumn, Inputs
 from fog_common.wire.modules import ShippedModule
-from fog_common.wire.tensors import TensorLimits
+from fog_common.wire.tensors import Buffer
 from fog_learning.core.model_card import (
     ON_NODES,
     OWN_HINT,
@@ -47,7 +47,7 @@ from fog_learning.models.pretrained.base_file import find_base, read_description
 from fog_learning.models.pretrained.specs import is_network, with_files
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.user_code import admit_module, is_admitted
-from fog_learning.serving.results.result_file import Supplied, check_replaceable, file_card
+from fog_learning.serving.results.result_file import Supplied, check_replaceable, file_card, mapped
 from fog_learning.training.backends.base_weights import fitted, load_weights, places
 from fog_learning.training.backends.frozen import FrozenBase
 
@@ -187,6 +187,10 @@ class LoadedModel(nn.Module):
         Path(path).write_bytes(as_arrays(self.model.state_dict()).encode(result_metadata(self.card)))
 
 
+UNCHECKED_BYTES: Final = 2 << 30
+"""Most that is read before its header is looked at, and the limit of a pipe."""
+
+
 def load(
     path: str | Path, node: str = "", allow_models: Collection[str] = (), supplied: Supplied = Supplied(), files: Mapping[str, str] | None = None
 ) -> LoadedModel:
@@ -201,7 +205,10 @@ def load(
     """
     path, own = str(path), own_path(Path(path), node) if Path(path).name else Path(path)
     try:
-        content = read_at_most(Path(path), TensorLimits().max_bytes)
+        if Path(path).is_file() and Path(path).stat().st_size > UNCHECKED_BYTES:
+            content: Buffer = mapped(Path(path))
+        else:
+            content = read_at_most(Path(path), UNCHECKED_BYTES)
     except OSError as error:
         if not (own.parent.suffix == ".nodes" and own.parent.is_dir()):
             raise ConfigError(f"{path} cannot be read: {error.strerror}") from None

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
 import msgspec
-import numpy as np
 from msgspec import Struct
 
+from fog_common.buffers import map_file, pieces
 from fog_common.errors import ConfigError, FogError
 from fog_common.formats import FormatError
 from fog_common.program.sizes import check_size
@@ -17,6 +18,7 @@ from fog_common.wire import tensors
 from fog_learning.core.arrays import Arrays, narrowed, widened
 from fog_learning.core.model_card import check_mark
 from fog_learning.job.weights import local_name
+from fog_learning.strategies.validation import is_finite
 
 SUFFIX = ".safetensors"
 UNTRAINED = "foglearn.untrained"
@@ -64,12 +66,18 @@ def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) ->
         raise ConfigError(f"model.weights {name} {where}; put the same file on every node of the job")
     try:
         check_size(file, tensors.TensorLimits().max_bytes)
-        content = file.read_bytes()
+        with file.open("rb") as stream:
+            tensors.unpack(content := map_file(stream))
+        if not re.fullmatch("[0-9a-f]{64}", file.name):  # only the registry's files never change while they are mapped
+            content = memoryview(file.read_bytes())
+        hashed = hashlib.sha256()
+        for piece in pieces(content):
+            hashed.update(piece)
         metadata = tensors.metadata(content)
         check_mark(f"model.weights {name}: {file}", metadata)
         untrained = msgspec.json.decode(metadata.get(UNTRAINED, "null"), type=frozenset[str] | None)
         frozen = msgspec.json.decode(metadata.get(FROZEN, "[]"), type=frozenset[str])
-        return StoredWeights(Arrays.decode(content), hashlib.sha256(content).hexdigest()[:16], untrained, frozen)
+        return StoredWeights(Arrays.decode(content), hashed.hexdigest()[:16], untrained, frozen)
     except FormatError:
         raise
     except (OSError, FogError, msgspec.DecodeError) as error:
@@ -91,7 +99,7 @@ def fitted(name: str, stored: StoredWeights, state: Arrays, model: str, untraine
         if tensor.shape != state[key].shape:
             raise ConfigError(f"model.weights {name}: {key!r} has shape {tuple(tensor.shape)}, model {model} needs {tuple(state[key].shape)}")
         chosen[key] = tensor if tensor.dtype == state[key].dtype else narrowed(widened(tensor), state[key].dtype)
-        if key not in untrained and not np.isfinite(chosen[key]).all():
+        if key not in untrained and not is_finite(chosen[key]):
             raise ConfigError(f"model.weights {name}: {key!r} holds values that are not finite")
     if stored.untrained is not None and (given.keys() != state.keys() or stored.untrained != set(untrained)):
         raise ConfigError(f"model.weights {name} belongs to another version of model {model}; write it again with `fogctl models init`")

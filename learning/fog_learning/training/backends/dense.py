@@ -13,6 +13,9 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from fog_common.buffers import allocate
+from fog_common.program.heap import MAPPED_BYTES
+
 _MEAN: Final = 1
 _IGNORED: Final = -100
 """`reduction` and `ignore_index` of torch's cross entropy."""
@@ -32,12 +35,20 @@ def _kernels() -> _Kernels:
     return _Kernels(aten.nll_loss_forward.default, aten.nll_loss_backward.default, torch._log_softmax_backward_data, aten.threshold_backward.default)
 
 
+def _fresh(like: Tensor) -> Tensor:
+    """Memory for a gradient. The heap keeps none from MAPPED_BYTES on, and torch would take it page by page in every step."""
+    if like.nbytes < MAPPED_BYTES:
+        return torch.empty_like(like)
+    return torch.frombuffer(allocate(like.nbytes), dtype=like.dtype).view(like.shape)
+
+
 class DenseNetwork:
     """Linear layers with a ReLU between each two, in the memory of `parameters`: weight and bias of each layer in turn."""
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         detached = [each.detach() for each in parameters]
         self._layers = [(weight, weight.t(), bias) for weight, bias in zip(detached[::2], detached[1::2], strict=True)]
+        self._huge = any(each.is_cpu and each.nbytes >= MAPPED_BYTES for each in detached)
         self._one = detached[0].new_ones(())
         self._kernels = _kernels()
 
@@ -77,7 +88,7 @@ class DenseNetwork:
         gradients: list[Tensor | None] = []
         for weight, _, _ in reversed(self._layers):
             x = inputs.pop()
-            gradients += slope.sum(0), slope.t().mm(x)
+            gradients += slope.sum(0), torch.mm(slope.t(), x, out=_fresh(weight)) if self._huge else slope.t().mm(x)
             if inputs:
                 slope = self._kernels.relu_backward(slope.mm(weight), x, 0)
         return gradients[::-1]
