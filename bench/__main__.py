@@ -1,6 +1,6 @@
 """All figures, side by side in one run: a table here, bench/results/latest.json for machines.
 
-python -m bench [--rounds N] [--only rounds|sealing|fleet|workers|averaging|codecs|split|simulation|observability|movement|serving|cut|marl|learner]
+python -m bench [--rounds N] [--only rounds|sealing|fleet|workers|averaging|codecs|split|simulation|observability|movement|serving|cut|marl|learner|large|huge]
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench import compressing, learner, observability, sealing, sim_scale, teams, workers
+from bench.large import figures as large
 from bench.movement import scale
 from bench.serving import bars
 from fog_common.errors import FogError
@@ -46,6 +47,7 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
     **bars.BARS,
     **teams.BARS,
     **learner.BARS,
+    **large.BARS,
 }
 
 
@@ -69,9 +71,11 @@ def main() -> int:
             "cut",
             "marl",
             "learner",
+            "large",
+            "huge",
         ),
         default=None,
-        help="a part: round time, the same with TLS and sealing, bytes and memory, workers, the op, the codecs, split training, the simulator, the cost of metrics, planning of data movement, serving, serving with a cut, a team in one process, a Learner beside its plain script",
+        help="a part: round time, the same with TLS and sealing, bytes and memory, workers, the op, the codecs, split training, the simulator, the cost of metrics, planning of data movement, serving, serving with a cut, a team in one process, a Learner beside its plain script; only on request: models of 25 M and 100 M parameters, one of 600 M",
     )
     options = parser.parse_args()
     results: dict[str, Any] = {}
@@ -115,6 +119,8 @@ def main() -> int:
         results |= teams.measure()
     if options.only in (None, "learner"):
         results |= learner.measure()
+    if options.only in ("large", "huge"):
+        results |= large.measure() if options.only == "large" else large.measure_huge()
     about = {
         "machine": platform.machine(),
         "cores": os.cpu_count(),

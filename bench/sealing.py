@@ -91,12 +91,19 @@ def _raw_loops() -> Iterator[Callable[[bool], float]]:
     """With TLS or not -> wall seconds of a round of the bare loop, on a broker of its own: the fleet's has no topics for it."""
     from bench import rawloop
 
+    with bare_broker() as (broker, port, ca):
+        yield lambda tls: float(rawloop.measure(port if tls else broker.port, rounds=10, ca=ca if tls else "")["median_s"])
+
+
+@contextmanager
+def bare_broker() -> Iterator[tuple[Broker, int, str]]:
+    """A broker, its port with TLS, and the file of its CA. Its queues have no limit, because the bare loop repairs no loss."""
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
         files, port = Identities(Path(folder), "bench").of("broker", "broker", [HOST]), free_port()
-        lines = f"listener {port} {HOST}\ncertfile {files.certificate}\nkeyfile {files.key}\n"
+        lines = f"max_queued_messages 0\nlistener {port} {HOST}\ncertfile {files.certificate}\nkeyfile {files.key}\n"
         broker = Broker.start("mosquitto", 0, lines, Path(folder, "broker.log"))
         try:
-            yield lambda tls: float(rawloop.measure(port if tls else broker.port, rounds=10, ca=files.ca if tls else "")["median_s"])
+            yield broker, port, files.ca
         finally:
             broker.stop()
 

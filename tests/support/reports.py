@@ -92,6 +92,7 @@ def measuring(worker: WorkerState, seconds: float) -> WorkerState:
         gauges={
             "rss_bytes": 1.3e8,
             "spool_bytes": 4096.0,
+            "disk_written_bytes": 8192.0,
             "ops_queued": 2.0,
             "step_seconds": 0.012,
             "consensus_error": 0.004,

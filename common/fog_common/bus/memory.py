@@ -109,14 +109,14 @@ class MemoryBroker:
     def route(self, sender: str, letter: Queued) -> None:
         if letter.retain:
             if letter.payload:
-                self.retained[letter.topic] = letter.payload
+                self.retained[letter.topic] = bytes(letter.payload)
             else:
                 self.retained.pop(letter.topic, None)
         if self.drop is not None and self.drop(sender, letter.topic):
             return
         for bus in list(self._buses.values()):
             if any(matches(pattern, letter.topic) for pattern in bus.filters):
-                self._post(bus, Received(letter.topic, letter.payload))
+                self._post(bus, Received(letter.topic, bytes(letter.payload)))
         self._settle()
 
     def leave(self, bus: MemoryBus, in_order: bool) -> None:

@@ -58,8 +58,8 @@ class SpillFolder:
         return f"no room in {self.folder} for a model of {size_bytes / 1e6:.0f} MB, which waits at its sender; free some space, and the job will continue"
 
     def has_room(self, size_bytes: int, purpose: Purpose) -> bool:
-        if not (fits := self._fits(size_bytes, purpose)):
-            self._refused = (time.monotonic(), size_bytes, purpose)
+        fits = self._fits(size_bytes, purpose)
+        self._refused = (-math.inf if fits else time.monotonic(), size_bytes, purpose)
         return fits
 
     def open(self, size_bytes: int, purpose: Purpose) -> Sink:

@@ -20,6 +20,7 @@ from fog_coordinator.lifecycle.pinning import pin
 from fog_coordinator.placement import choice, planner
 from fog_coordinator.placement.consent import rows_stay
 from fog_coordinator.placement.cost import compute_s
+from fog_coordinator.placement.disk import disk_need
 from fog_coordinator.placement.eligible import TaskNeeds, eligible, occupied, where_of
 from fog_coordinator.placement.free import free_tasks
 from fog_coordinator.placement.planner import Plan
@@ -94,6 +95,9 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
         rows_stay=rows_stay(job, core.registry),
         rows=row_places(job, file, core.registry) if file.data.arrive is not None else (),
         codecs=planned_codecs(job, file, core.registry),
+        memory_bytes=dict(job.needs),
+        checkpoint_bytes=disk_need(job).checkpoints,
+        waiting_bytes=disk_need(job).updates,
     )
 
 

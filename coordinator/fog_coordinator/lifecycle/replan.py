@@ -41,6 +41,8 @@ def _replan(job: Job, file: JobFile, method: Method, registry: Registry, taken: 
     known = {node.node: node for node in registry}
     standing, better = choice.again(file, method, job, known, _open(job, registry, taken))
     job.plan = standing or job.plan
+    if standing is not None and job.blocks:  # only now is the size of the model known
+        job.needs = {**job.needs, **standing.memory}
     if standing is None or better is None:
         if standing is not None and job.runner_up is not None and job.runner_up.value < standing.value:
             job.runner_up = None  # its price is from before the measurements

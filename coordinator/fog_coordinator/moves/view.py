@@ -10,6 +10,7 @@ from fog_coordinator.moves.live import goes_on, leaves_in, still_live, why_not_l
 from fog_coordinator.moves.moves import move
 from fog_coordinator.moves.recovery import holders, newest, newest_label
 from fog_coordinator.placement.consent import row_terms
+from fog_coordinator.placement.disk import holder_rank
 from fog_coordinator.placement.eligible import keeps_copies, worker_of
 from fog_coordinator.placement.simple import buddies
 from fog_coordinator.state.jobs import Job
@@ -81,7 +82,14 @@ def _choose_buddies(now: float, job: Job, registry: Registry, rules: Rules) -> N
 
     near = {name for name in job.buddies.values() if (node := registry.get(name)) and now - node.since < rules.move_after_s}
     if any(map(runs, job.seats)):
-        job.buddies = buddies(job, usable, lambda name, role: keeps_copies(registry.get(name), role, job), _refusers(job, registry), rate)
+        job.buddies = buddies(
+            job,
+            usable,
+            lambda name, role: keeps_copies(registry.get(name), role, job),
+            _refusers(job, registry),
+            rate,
+            lambda name: holder_rank(registry.get(name), job),
+        )
 
 
 def _refusers(job: Job, registry: Registry) -> dict[str, tuple[str, ...]]:

@@ -21,6 +21,7 @@ from fog_common.wire.messages import Profile, TaskState, WorkerState
 from fog_common.wire.versions import cannot_seal, cannot_serve_strings
 from fog_coordinator.lifecycle.consistency import misfit
 from fog_coordinator.placement import planner
+from fog_coordinator.placement.disk import free_disk_bytes, root_bytes
 from fog_coordinator.placement.free import worker_bytes
 from fog_coordinator.serving.state import ServedVersion
 from fog_coordinator.state.jobs import Job, Refuser
@@ -59,7 +60,9 @@ def described(rules: Where) -> str:
     return ", ".join(parts) or "of any kind"
 
 
-Kind = Literal["unseen", "offline", "leaving", "unheard", "busy", "record", "torch", "onnx", "scale", "constraint", "memory", "refused", "data"]
+Kind = Literal[
+    "unseen", "offline", "leaving", "unheard", "busy", "record", "torch", "onnx", "scale", "constraint", "memory", "disk", "refused", "data"
+]
 Bound = Literal["slot", "free", "tree"]
 
 
@@ -174,14 +177,24 @@ def uncertified(node: Node, job: Job) -> Refusal | None:
 
 
 def unable(node: Node, role: str, job: Job) -> Refusal | None:
-    """The node lacks a library, the data or its scale, and a task of this role needs it."""
+    """The node lacks a library, room on its disk, the data or its scale, and a task of this role needs it."""
     if job.serves and not node.profile.onnx:
         return Refusal("onnx", "has no onnxruntime; install foglearn with the extra `serve` there, and restart its agent")
     if job.serving is not None and role not in job.insight and (unsuited := _unsuited(node, job.serving.active)) is not None:
         return unsuited
     if not node.profile.torch and role not in job.light:
         return Refusal("torch", f"has no torch, which {role} needs")
+    if role == job.root_role and (cramped := _short_of_disk(node, job)) is not None:
+        return cramped
     return Refusal("constraint", "has none of the job's data") if job.rating and role == job.rating and node.node not in job.roster else None
+
+
+def _short_of_disk(node: Node, job: Job) -> Refusal | None:
+    """A node that has the root's checkpoints has spent the room already."""
+    free = free_disk_bytes(node)
+    if free is None or node.node in job.saves.get(job.root, {}) or (need := root_bytes(node, job)) <= free:
+        return None
+    return Refusal("disk", f"{need / 1e6:.0f} MB of disk needed, {free / 1e6:.0f} MB free", need=need, free=free)
 
 
 def unfit_for(node: Node, served: ServedVersion, job: Job) -> Refusal | None:

@@ -27,6 +27,7 @@ from fog_coordinator.placement.cost import links_of, messaging_s, step_cost, val
 from fog_coordinator.placement.free import MOST_ASSIGNMENTS, FreeTask, free_tasks, worker_bytes
 from fog_coordinator.placement.greedy import greedy, room_for_all
 from fog_learning.core.costs.demands import Demands, role_bytes
+from fog_learning.core.costs.large import large_bytes
 from fog_learning.core.job_checks.startable import check_placement
 from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of, resolve_method
@@ -160,7 +161,13 @@ def memory_of(file: JobFile, method: Method) -> dict[str, int]:
         return {}
     light = method.light_roles(file)
     return {
-        role.name: role_bytes(file, spec, role.copies, role.bound == "slot", role.name in light)
+        role.name: role_bytes(
+            file,
+            spec,
+            role.large_copies(file, spec) if role.large_copies and large_bytes(file, spec) else role.copies,
+            role.bound == "slot",
+            role.name in light,
+        )
         for role in method.roles
         if role.copies and spec.blocks
     }

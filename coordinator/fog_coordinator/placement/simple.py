@@ -111,12 +111,13 @@ def buddies(
     may_keep: Callable[[str, str], bool] = lambda node, role: True,
     refusers: Mapping[str, Collection[str]] = {},
     rate: Callable[[str], float] = lambda node: 0.0,
+    disk_rank: Callable[[str], int] = lambda node: 0,
 ) -> dict[str, str]:
     """For each stateful task another node of the job that keeps a copy of its Saves; a known buddy stays while it is usable.
 
     usable: whether a node of the job runs a live task of it. may_keep: (node, role of the task) -> whether it may have the copy. refusers: task ->
-    nodes that kept none, which come last. Then same site first, then the same tier, then who has the fewest copies. In a job that compresses, a
-    copy is much larger than an update, so that nodes with less than a tenth of the best `rate` come behind the others.
+    nodes that kept none, which come last. Then same site first, then by `disk_rank`, the same tier, and the fewest copies. In a job that
+    compresses, a copy is much larger than an update, so that nodes with less than a tenth of the best `rate` come behind the others.
     """
     chosen: dict[str, str] = {}
     load: dict[str, int] = {}
@@ -135,6 +136,8 @@ def buddies(
         if buddy in ("", seat.node, *bad) or not (usable(buddy) and may_keep(buddy, seat.role)):
             sites = keepers(seat.role)
             others = [other for other in sites.get(seat.site, ()) if other.node != seat.node and other.node not in bad]
+            if seat.task == job.root and all(disk_rank(other.node) for other in others):
+                others = []  # the largest writer is worth a way to another site
             others = others or [other for site in sites.values() for other in site if other.node != seat.node]
             if not others:
                 continue
@@ -143,8 +146,9 @@ def buddies(
                 (
                     other.node in bad,
                     other.node != buddy,
-                    other.site != seat.site,
                     rate(other.node) < least,
+                    disk_rank(other.node),
+                    other.site != seat.site,
                     other.tier != seat.tier,
                     load.get(other.node, 0),
                     other.node,

@@ -55,6 +55,10 @@ def _lines(body: DryRun) -> Iterator[str]:
     for item in body.rows_stay:
         others = f" and {item.count - len(item.receivers)} more" if item.count > len(item.receivers) else ""
         yield f"  samples of {item.sender} do not go to {', '.join(item.receivers)}{others}: {item.why}"
+    if body.checkpoint_bytes:
+        yield f"  memory: {', '.join(f'{role} {need / 1e6:.0f} MB' for role, need in body.memory_bytes.items())}"
+        waiting = f", and up to {body.waiting_bytes / 1e6:.0f} MB more on the server for updates" if body.waiting_bytes else ""
+        yield f"  disk: {body.checkpoint_bytes / 1e6:.0f} MB each on the server and its replica holder{waiting}"
     if body.codecs:
         yield "  compression chosen from the announced links; the job measures them and may choose again:"
         yield from (f"    {line}" for line in body.codecs)

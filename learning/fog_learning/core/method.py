@@ -99,6 +99,8 @@ class Role(Struct, frozen=True):
     """Its tasks run only ops that need no torch, apart from the root's central evaluation."""
     trial: str = ""
     """An op without inputs that a worker with a task of this role runs before it is ready; if it fails, the node refuses the job. '': none."""
+    large_copies: Callable[[JobFile, ModelSpec], float] | None = None
+    """In place of `copies` for a large model (fog_learning.core.costs.large)."""
 
 
 def evaluated_by(job: JobFile) -> tuple[Headline, ...]:

@@ -27,10 +27,10 @@ NOBODY: Any = None
 """A client that fails if it is used."""
 READERS: dict[str, tuple[Callable[[Path], object], str]] = {
     "push": (lambda file: Registry(NOBODY).push(file), "2 GiB"),
-    "push weights": (lambda file: Registry(NOBODY).push(file, weights=True), "2 GiB"),
-    "upload": (lambda file: upload(NOBODY, file), "2 GiB"),
-    "load": (foglearn.load, "2 GiB"),
-    "weights of an agent": (lambda file: load_weights("base", {"base": str(file)}, {}), "2 GiB"),
+    "push weights": (lambda file: Registry(NOBODY).push(file, weights=True), "250 GiB"),
+    "upload": (lambda file: upload(NOBODY, file), "250 GiB"),
+    "load": (foglearn.load, "250 GiB"),
+    "weights of an agent": (lambda file: load_weights("base", {"base": str(file)}, {}), "250 GiB"),
     "signing key": (read_key, "1 MiB"),
     "credential": (lambda file: credential(str(file), "http.token_file"), "1 MiB"),
     "password": (lambda file: settings(password_file=str(file)), "1 MiB"),
@@ -56,7 +56,8 @@ def test_a_huge_file_is_refused_by_its_size(tmp_path: Path, reader: str):
 def test_fogctl_names_the_limit_before_it_connects(tmp_path: Path, capsys: pytest.CaptureFixture[str], closed_port: int, words: list[str]):
     arguments = ["model", "push", str(tmp_path / words[0]), *words[1:], "--broker", f"127.0.0.1:{closed_port}"]
     file = sparse(tmp_path / words[0])
-    assert run(arguments) == 2 and "the limit is 2 GiB; push the shards of a larger model" in capsys.readouterr().err
+    limit = "250 GiB" if "--weights" in words else "2 GiB for a model that is served"
+    assert run(arguments) == 2 and f"the limit is {limit}" in capsys.readouterr().err
     file.unlink()
     os.mkfifo(file)  # without a writer, so that opening it would never return
     assert run(arguments) == 2 and "it is a pipe or a device" in capsys.readouterr().err

@@ -129,3 +129,9 @@ class DryRun(Struct, frozen=True, kw_only=True):
     """By slot, for a job during which samples arrive; also empty if the coordinator does not know the model's costs."""
     codecs: tuple[str, ...] = ()
     """With `compression.up: auto`: sentences on the nodes' codecs, by their announced links."""
+    memory_bytes: dict[str, int] = {}
+    """Role -> estimated memory of its worker."""
+    checkpoint_bytes: int = 0
+    """Disk for the root's checkpoints, and as much for their replicas; 0 for a small model, or one of unknown size."""
+    waiting_bytes: int = 0
+    """Further disk of the root, if all updates of a round arrive at once."""

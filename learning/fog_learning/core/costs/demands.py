@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from fog_common.buffers import is_large
 from fog_learning.data.known import DATASETS
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.sections import JobFile
@@ -42,6 +43,11 @@ WORKER_BYTES: Final = 250_000_000
 """Memory of a worker that has imported torch, without a model."""
 LIGHT_BYTES: Final = 60_000_000
 """The same without torch."""
+LARGE_WORKER_BYTES: Final = 70_000_000
+LARGE_LIGHT_BYTES: Final = 30_000_000
+"""What each of the two adds for a large model: full windows of frames, and the pages of its libraries."""
+LIGHT_MARK: Final = 999
+"""The last three digits of a need from WORKER_BYTES on that includes no torch. A need is stored as one number, which must tell its interpreter."""
 SERVING_BYTES: Final = 110_000_000
 """The same with ONNX Runtime and an HTTP server in place of torch."""
 TRANSFORMERS_BYTES: Final = 300_000_000
@@ -134,18 +140,20 @@ def worker_bytes(job: JobFile, parameters: int, activations: float, copies: floa
 def role_bytes(job: JobFile, spec: ModelSpec, copies: float, trains: bool = False, light: bool = False) -> int:
     """Memory of a worker that holds `copies` of the whole model and, if it trains, what a batch keeps for its backward pass.
 
-    light: it needs no torch. From WORKER_BYTES on torch counts all the same, so that the number tells its interpreter (`interpreter_bytes`).
+    light: it needs no torch.
     """
     need = worker_bytes(job, spec.parameters, activations(spec) * job.train.batch_size * 2 if trains else 0, copies)
     if not light and (section := pretrained_of(job.model)) is not None and section.base is not None:
         need += TRANSFORMERS_BYTES + (0 if spec.factory else section.base.file.size_bytes)
     without = need - WORKER_BYTES + LIGHT_BYTES
+    if is_large(spec.parameters * value_bytes(job)):
+        return (without + LARGE_LIGHT_BYTES) // 1000 * 1000 + LIGHT_MARK if light and not spec.factory else need + LARGE_WORKER_BYTES
     return without if light and not spec.factory and without < WORKER_BYTES else need
 
 
 def interpreter_bytes(need: int) -> int:
     """The part of a worker's memory that its tasks share."""
-    return WORKER_BYTES if need >= WORKER_BYTES else min(need, LIGHT_BYTES)
+    return WORKER_BYTES if need >= WORKER_BYTES and need % 1000 != LIGHT_MARK else min(need, LIGHT_BYTES)
 
 
 def evaluation(job: JobFile, spec: ModelSpec, role: str, test_examples: int) -> tuple[Phase, ...]:

@@ -31,6 +31,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterator
+from functools import partial
 
 from msgspec import UNSET, Struct
 
@@ -39,6 +40,7 @@ from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
 from fog_learning.compression.auto.chooser import SchemeChooser
 from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
+from fog_learning.core.costs.large import MIXING_COPIES, averaging_copies, training_copies
 from fog_learning.core.job_checks.train_options import idle_in_one_step
 from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.core.method import LOSS, RATING, Method, ModelFacts, Role, ledger_of
@@ -51,7 +53,7 @@ from fog_learning.methods.fog.asynchronous.descriptor import asynchronous
 from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.methods.fog.root import Root, Senders
 from fog_learning.methods.fog.trainer import Leaf
-from fog_learning.models import MODELS, nominal_spec
+from fog_learning.models import MODELS, ModelSpec, nominal_spec
 from fog_learning.protocols.evaluator import descriptor as evaluator
 from fog_learning.protocols.evaluator.descriptor import Evaluator
 from fog_learning.protocols.evaluator.remote import EVALUATOR, RemoteEvaluation
@@ -292,6 +294,19 @@ def preflight(model: ModelFacts, plan: Struct) -> list[str]:
     return []
 
 
+def _head_copies(job: JobFile, spec: ModelSpec, root: bool = False) -> float:
+    return averaging_copies(job, spec, root=root) + _further_copies(job, mixes=not root)
+
+
+def _trainer_copies(job: JobFile, spec: ModelSpec) -> float:
+    """A member holds its call and its last update."""
+    return training_copies(job, spec) + 2 + _further_copies(job, mixes=True)
+
+
+def _further_copies(job: JobFile, mixes: bool) -> float:
+    return compression.CODING_COPIES * (job.compression is not None) + MIXING_COPIES * (mixes and job.method.get("mode", Plan().mode) == "d2d")
+
+
 def variant(job: JobFile) -> Method | None:
     if job.rounds is not None:
         return ASYNCHRONOUS if job.compression is None else ASYNCHRONOUS_COMPRESSED
@@ -304,12 +319,36 @@ METHOD = Method(
     source="Hosseinalipour et al. 2020",
     plan=Plan,
     roles=(
-        Role("server", Root, bound="free", light=True, stateful=True, copies=7, talks_to=("aggregator", "trainer", EVALUATOR)),
         Role(
-            "aggregator", Aggregator, bound="tree", light=True, clustered=True, stateful=True, copies=7, talks_to=("server", "aggregator", "trainer")
+            "server",
+            Root,
+            bound="free",
+            light=True,
+            stateful=True,
+            copies=7,
+            large_copies=partial(_head_copies, root=True),
+            talks_to=("aggregator", "trainer", EVALUATOR),
         ),
         Role(
-            "trainer", Leaf, bound="slot", clustered=True, heritable=True, copies=4, talks_to=("server", "aggregator", "trainer", "planner", "keeper")
+            "aggregator",
+            Aggregator,
+            bound="tree",
+            light=True,
+            clustered=True,
+            stateful=True,
+            copies=7,
+            large_copies=_head_copies,
+            talks_to=("server", "aggregator", "trainer"),
+        ),
+        Role(
+            "trainer",
+            Leaf,
+            bound="slot",
+            clustered=True,
+            heritable=True,
+            copies=4,
+            large_copies=_trainer_copies,
+            talks_to=("server", "aggregator", "trainer", "planner", "keeper"),
         ),
         Role("planner", FlowPlanner, bound="free", light=True, count=planners, talks_to=("trainer",)),
         sharing.ROLE,

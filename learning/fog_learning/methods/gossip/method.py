@@ -45,6 +45,7 @@ from msgspec import Struct
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression.descriptor import CODING_COPIES
+from fog_learning.core.costs.large import MIXING_COPIES, training_copies
 from fog_learning.core.job_checks.train_options import idle_in_one_step
 from fog_learning.core.method import LOSS, RATING, Method, Role, ledger_of
 from fog_learning.core.op_table import rows
@@ -56,6 +57,7 @@ from fog_learning.methods.gossip.collection import WINDOW
 from fog_learning.methods.gossip.messages import AskModel, Halted, Here, Model, Plan, Report, Silent, Told
 from fog_learning.methods.gossip.observer import Observer
 from fog_learning.methods.gossip.peer import GossipPeer
+from fog_learning.models import ModelSpec
 from fog_learning.protocols.evaluator import descriptor as evaluator
 from fog_learning.protocols.evaluator.descriptor import Evaluator
 from fog_learning.protocols.evaluator.remote import EVALUATOR, RemoteEvaluation
@@ -141,6 +143,10 @@ def variant(job: JobFile) -> Method | None:
     return None if job.compression is None else COMPRESSED
 
 
+def _peer_copies(job: JobFile, spec: ModelSpec) -> float:
+    return training_copies(job, spec) + MIXING_COPIES + 4  # and the shares of neighbours that are a round ahead
+
+
 METHOD = Method(
     name="gossip",
     title="Decentralised SGD: neighbours average their models, without a server",
@@ -148,7 +154,9 @@ METHOD = Method(
     plan=Plan,
     roles=(
         Role("observer", Observer, bound="free", light=True, stateful=True, copies=WINDOW + 3, talks_to=("peer", EVALUATOR), casts_to=("peer",)),
-        Role("peer", GossipPeer, bound="slot", heritable=True, copies=6, talks_to=("peer", "observer"), casts_to=("peer",)),
+        Role(
+            "peer", GossipPeer, bound="slot", heritable=True, copies=6, large_copies=_peer_copies, talks_to=("peer", "observer"), casts_to=("peer",)
+        ),
         evaluator.role("observer"),
     ),
     messages=(Here, Silent, Model, Share, Report, Halted, AskModel, Told, *evaluator.MESSAGES),

@@ -11,6 +11,7 @@ from fog_common.runtime.machine import RoundRecord
 from fog_learning.compression.descriptor import CODING_COPIES, link_bytes
 from fog_learning.compression.messages import CHANGES
 from fog_learning.core.costs.demands import Demands, role_bytes, value_bytes
+from fog_learning.core.costs.large import large_bytes
 from fog_learning.core.costs.traffic import Count
 from fog_learning.core.method import Method
 from fog_learning.core.round_settings import StarSettings
@@ -61,6 +62,10 @@ def demands(synchronous: Method, job: JobFile, plan: Struct, spec: ModelSpec, sl
             job, spec, 7 + kept + coded * CODING_COPIES + slots + size * (coded + (not job.averaging.streams)), light=not job.evaluation.at_root
         ),
     }
+    if size_bytes := large_bytes(job, spec):  # its trainers hold the call and their last change, and waiting updates lie in files
+        moved = size * (coded + (not job.averaging.streams))
+        more = {"trainer": 2, "server": moved - 2 * (not moved)}
+        memory = {role: way.memory[role] + (copies + kept + coded * CODING_COPIES) * size_bytes // 1000 * 1000 for role, copies in more.items()}
     evaluated = slots / size * _evaluated(job, plan, spec, size) / job.evaluation.every  # a round's share, as if it went to its trainers
     cycle = (replace(trainer, bytes=up, saves=max(trainer.saves, coded)), replace(server, bytes=down + evaluated))
     concurrency = None if job.participation is None else job.participation.among(slots)

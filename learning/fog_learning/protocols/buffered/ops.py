@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from fog_common.buffers import note_read
 from fog_common.errors import OpError
 from fog_learning.compression.ops import decoded
 from fog_learning.compression.vectors import VectorForm
@@ -16,6 +17,7 @@ from fog_learning.core.array_backend import ArrayBackend
 from fog_learning.core.arrays import Arrays, narrowed, widened
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
+from fog_learning.strategies.fedavg import in_blocks
 from fog_learning.strategies.robust import combine
 from fog_learning.strategies.validation import is_finite
 
@@ -25,7 +27,10 @@ def difference(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers
     trained, base = inputs["trained"], inputs["base"]
     change = Arrays.packed({name: (tensor.dtype, tensor.shape) for name, tensor in trained.items()})
     for name, tensor in trained.items():
-        change[name][...] = tensor if name in backend.untrained else tensor - base[name]
+        if name in backend.untrained:
+            change[name][...] = tensor
+        else:
+            np.subtract(tensor, base[name], out=change[name])
     return {"change": change}, {}
 
 
@@ -57,8 +62,10 @@ def _moved(backend: ArrayBackend, old: Arrays, changes: list[Arrays], shares: li
     new = Arrays.packed({name: (tensor.dtype, tensor.shape) for name, tensor in old.items()})
     for name, tensor in old.items():
         trained = name not in backend.untrained
-        total = np.array(tensor, np.float64) if trained else np.zeros(tensor.shape)
-        for change, share, factor in zip(changes, shares, factors, strict=True):
-            total += widened(change[name]) * (share * factor if trained else share)
-        new[name][...] = narrowed(total, tensor.dtype)
+        for result, start, *parts in zip(in_blocks(new[name]), in_blocks(tensor), *(in_blocks(change[name]) for change in changes), strict=True):
+            total = np.array(start, np.float64) if trained else np.zeros(len(start))
+            for part, share, factor in zip(parts, shares, factors, strict=True):
+                total += widened(part) * (share * factor if trained else share)
+                note_read(part.nbytes)
+            result[:] = narrowed(total, tensor.dtype)
     return new

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 
 from fog_learning.compression.descriptor import CODING_COPIES, link_bytes
 from fog_learning.core.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, evaluation, expected_steps, role_bytes, value_bytes
+from fog_learning.core.costs.large import averaging_copies, large_bytes, training_copies
 from fog_learning.core.op import CODE_FLOPS, combined
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import JobFile
@@ -49,6 +50,11 @@ def demands(
     """Updates that the server holds until the round closes."""
     flops = UPDATE_FLOPS * parameters * (updates + 1) + (combined(parameters, updates, job.averaging.rule) if kept else 0.0)
     server = Phase("server", flops + coded * CODE_FLOPS * parameters, updates + 1 + coded, to="trainer", bytes=down, cast=chosen is None, saves=1)
+    training, averaging = 4.0, 7.0 + kept
+    if large_bytes(job, spec):
+        holds_call = (saves_first and not coded) or passes > 1 or job.checkpoint_every_s or job.stragglers.quorum < 1
+        training = training_copies(job, spec) + bool(holds_call) + 2 * (passes > 1)
+        averaging = averaging_copies(job, spec, updates) + kept * (coded or job.strategy is not UNSET) - coded
     return (
         Demands(
             title="",
@@ -58,8 +64,8 @@ def demands(
             chosen=chosen,
             waits_for=job.stragglers.quorum,
             memory={
-                "trainer": role_bytes(job, spec, 4 + own + coded * CODING_COPIES, trains=True),
-                "server": role_bytes(job, spec, 7 + kept + coded * CODING_COPIES, light=not job.evaluation.at_root),
+                "trainer": role_bytes(job, spec, training + own + coded * CODING_COPIES, trains=True),
+                "server": role_bytes(job, spec, averaging + coded * CODING_COPIES, light=not job.evaluation.at_root),
             },
         ),
     )

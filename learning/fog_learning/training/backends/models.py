@@ -64,6 +64,7 @@ class Models:
         self._tensors: dict[nn.Module, ModuleTensors] = {}
         self._first: Weights | None = None
         self._untrained: frozenset[str] = frozenset()
+        self._dtypes: dict[str, torch.dtype] = {}
         self._in_file: frozenset[str] = frozenset()
         self._frozen_sizes: dict[str, int] = {}
         """Values of each frozen parameter; a tied one is there once."""
@@ -109,6 +110,7 @@ class Models:
         if self._first is None:
             module = self.built()
             state = module.state_dict()
+            self._dtypes = {name: tensor.dtype for name, tensor in state.items()}
             self._untrained = frozenset(state) - trained_names(module)
             self._frozen_sizes = {name: each.numel() for name, each in module.named_parameters() if not each.requires_grad}
             if name := self._job.model.get("weights"):
@@ -119,6 +121,18 @@ class Models:
                 self._first = Weights({name: tensor.detach() for name, tensor in state.items()}, frozen=True)
         return self._first
 
+    def release_first(self) -> None:
+        """Free large first weights, which are made again if they are needed. Frozen ones are needed in every round, so they stay."""
+        if self._first is not None and is_large(self._first.size_bytes) and self.base is NO_BASE:
+            self._first = None
+            return_freed_memory()
+
+    def dtype_of(self, name: str) -> torch.dtype:
+        """Of a tensor of the model; the job's for any other name."""
+        if self.spec.factory and not self._dtypes:
+            self.first_weights()
+        return self._dtypes.get(name, self._device.dtype)
+
     def named_weights(self, name: str) -> Weights:
         """The first weights, with those in their place that this node has under the name. ConfigError if the file is missing or does not fit."""
         stored = load_weights(name, self._files, self._env)
@@ -127,7 +141,7 @@ class Models:
     @property
     def untrained(self) -> frozenset[str]:
         """Names of the model's tensors that no optimiser changes: buffers (running statistics, masks, counters) and frozen parameters."""
-        if self.spec.factory:
+        if self.spec.factory and not self._dtypes:
             self.first_weights()
         return self._untrained
 

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from fog_common.buffers import is_large
 from fog_common.errors import ConfigError, FogError
 from fog_common.sealing.vocabulary import with_words, words_of
 from fog_common.wire.findings import BlockReport, ClassSet
@@ -74,18 +75,21 @@ def step_on_rows(backend: TensorBackend, slot: int) -> str:
     rows = backend.rows.train(slot).x
     if own is not None and takes_whole(own) and any(block.dtype.kind == "f" and (block % 1).any() for block in blocks(rows)):
         return f"model {spec.name} takes whole numbers only, such as token ids, but this node's data has other values"
+    normalises = own is not None and any(isinstance(layer, _BatchNorm) for layer in own.modules())
+    if own is not None and is_large(sum(each.nbytes for each in own.parameters())):
+        own = None  # it is built again after the step, which needs the memory
     try:
         for op in method_of(backend.job).ops:
             if op.trial:
                 function_of(op.trial)(small, slot)
-        if own is not None:
+        if spec.factory:
+            own = backend.models.built().to(backend.device).eval() if own is None else own
             with torch.no_grad():
                 if not bool(torch.isfinite(own(x)).all()):
                     return f"model {spec.name} gives NaN or infinity when it is evaluated on rows of this node"
     except FogError as error:
         return f"a training step on {len(x)} rows of this node fails: {error}"
     except Exception as error:  # a user's module may raise any exception
-        normalises = own is not None and any(isinstance(layer, _BatchNorm) for layer in own.modules())
         advice = (
             "BatchNorm cannot train on batches of one row: choose nodes with more rows and train.batch_size above 1, or use GroupNorm"
             if len(x) == 1 and normalises
@@ -241,6 +245,7 @@ def _weights(backend: TensorBackend, found: Findings) -> list[str]:
     if backend.job.model.get("weights"):
         backend.models.first_weights()
     found.base = backend.models.base
+    backend.models.release_first()
     if found.base.omittable:  # so the model is not cut, and reported as one block
         found.blocks = tuple(replace(block, frozen=backend.models.count_parameters(found.base.omittable)) for block in found.blocks)
     return []

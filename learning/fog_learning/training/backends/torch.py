@@ -156,6 +156,8 @@ class TorchBackend:
             return operation(backend, task, inputs, dict(numbers))
         arrays = {name: as_arrays(value) if isinstance(value, dict) and name != "argument" else value for name, value in inputs.items()}
         outputs, measured = run_plain(backend, row, task, arrays, numbers)
+        if op == "init":
+            backend.models.release_first()
         for name, value in outputs.items():
             if isinstance(value, Arrays) and name != "result":
                 outputs[name] = inputs[name] if value is arrays.get(name) else as_weights(value)
@@ -190,8 +192,7 @@ class TorchBackend:
         return without(as_arrays(self.models.first_weights()), self.models.omitted)
 
     def dtype_of(self, name: str) -> np.dtype[Any]:
-        own = self.models.first_weights() if self.models.spec.factory else Weights()
-        return ARRAY_TYPES[NAMES[own[name].dtype if name in own else self.dtype]]
+        return ARRAY_TYPES[NAMES[self.models.dtype_of(name)]]
 
     def count_rows(self, slot: int) -> int:
         return len(self.rows.train(slot))

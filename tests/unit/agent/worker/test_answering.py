@@ -29,7 +29,7 @@ class QueueingBus:
 
     queued_bytes = 0
 
-    def queue(self, topic: str, payload: bytes) -> None:
+    def queue(self, topic: str, payload: bytes, copy: bool) -> None:
         self.queued_bytes += len(payload)
 
     def subscribe(self, *filters: str) -> None: ...

@@ -27,7 +27,7 @@ def test_on_a_machine_of_several_agents_an_op_is_not_busy_while_it_waits(shares:
     with one, other:
         worker = Worker(one, WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), "", "digits", 1, shares_machine=shares))
 
-        def waits(*arguments: Any) -> tuple[dict[str, Any], dict[str, float]]:
+        def waits(*arguments: Any, **options: Any) -> tuple[dict[str, Any], dict[str, float]]:
             time.sleep(WAITS_S)
             return {}, {}
 

@@ -9,18 +9,18 @@ from fog_learning.core.job_reader import job_from, job_in
 from support.idle_keys import FEDERATED, VIEWS, Case
 
 OWN = "model={import: 'own:Net'}"
-WIDE = "model.hidden=[20000, 20000]"
+WIDE = "model.hidden=[200000, 200000]"
 """1.5 GiB in float32."""
 
 
 @pytest.mark.parametrize(
     ("method", "sets", "problem"),
     [
-        ("fedavg", ("model.hidden=[30000, 30000]",), r"model: its 902280010 parameters take 3.36 GiB in float32, but .* at most 2 GiB"),
-        ("fedavg", (WIDE, "train.dtype=float64"), "2.99 GiB in float64"),
-        ("fcddt", ("model.hidden=[1000000000, 1000000000]",), "at most 2 GiB"),
-        ("fog", ("data={name: own, local: true}", "model={name: mlp, hidden: [1000], input_shape: [1000000], classes: 2}"), "at most 2 GiB"),
-        ("fpl", (VIEWS, "model.hidden=[12000]"), "at most 2 GiB"),
+        ("fedavg", ("model.hidden=[300000, 300000]",), r"model: its 90022800010 parameters take 335.36 GiB in float32, but .* at most 250 GiB"),
+        ("fedavg", (WIDE, "train.dtype=float64"), "298.14 GiB in float64"),
+        ("fcddt", ("model.hidden=[1000000000, 1000000000]",), "at most 250 GiB"),
+        ("fog", ("data={name: own, local: true}", "model={name: mlp, hidden: [100000], input_shape: [1000000], classes: 2}"), "at most 250 GiB"),
+        ("fpl", (VIEWS, "model.hidden=[200000]"), "at most 250 GiB"),
         ("fedavg", ("data={name: own, local: true}", "model={name: cnn, input_shape: [7], classes: 2}"), "model: model cnn, block c1"),
         ("fedavg", (FEDERATED, "method.layers=[fc9]"), "method.layers names fc9; model mlp has fc1, fc2, head"),
         ("fedper", (FEDERATED, "model.hidden=[]", "data.name=own"), "method.head is the whole model"),

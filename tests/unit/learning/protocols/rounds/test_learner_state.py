@@ -70,7 +70,7 @@ def answer(trainer: Any, call: object, state: Ref | None) -> tuple[Ref | None, l
 
 def test_the_star_waits_for_the_disk_only_with_a_state():
     trainer, first, third = trainer_of(), Handle("first"), Handle("third")
-    assert answer(trainer, RoundCall(1, WEIGHTS), None) == (None, [Send, Save])
+    assert answer(trainer, RoundCall(1, WEIGHTS), None) == (None, [Send])
     assert answer(trainer, RoundCall(2, WEIGHTS), first) == (None, [Save, Send])
     assert answer(trainer, RoundCall(3, WEIGHTS), None) == (first, [Save, Send])
     assert answer(trainer, RoundCall(4, WEIGHTS), third) == (None, [Save, Send])

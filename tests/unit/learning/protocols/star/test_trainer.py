@@ -9,6 +9,7 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Blob, Delivered, Failed, Handle, Joined, Ran, Run, Save, Send, Started, WakeAt, Woke
+from fog_common.runtime.ref_traversal import refs_in
 from fog_common.runtime.slots import Slots
 from fog_learning.core.registry import METHODS, resolve_method
 from fog_learning.core.round_settings import StarSettings
@@ -39,9 +40,16 @@ def test_a_trainer_answers_who_asked_and_keeps_the_update_until_the_root_has_sav
     (run,) = machine.step(Delivered("server", RoundCall(1, Blob("w0", 4))), 1.0)
     assert isinstance(run, Run)
     assert run.numbers == {"slot": 0, "layers": "", "round": 1, "steps": 10, "prox_mu": 0.0}
-    send, save, _ = machine.step(TRAINED, 2.0)
-    assert save == Save(1)
+    send, _ = machine.step(TRAINED, 2.0)
     assert send == Send("server", Update(1, Handle("h1"), 12, Slots.of(0), {"loss": 0.5}), keep=1)
+
+
+def test_a_trainer_holds_neither_a_large_model_nor_its_update() -> None:
+    machine, model = trainer(), Blob("w0", 100_000_000)
+    (run,) = machine.step(Delivered("server", RoundCall(1, model)), 1.0)
+    assert run.refs == {"weights": model} and run.numbers["consume"] and model not in refs_in(machine)
+    send, _ = machine.step(TRAINED, 2.0)
+    assert send.keep is None and not refs_in(machine)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,127 @@
+"""The figures of large models. S is the model's size in bytes, and memory counts above that of a job with a tiny model."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from math import sqrt
+from pathlib import Path
+from statistics import median
+from typing import Any, Final
+
+from bench import rawloop
+from bench.digests.trees import ROOT, unpack
+from bench.large import trial
+from bench.large.trial import SERVER
+from bench.rounds import JOB
+from bench.sealing import bare_broker
+from fog_common.errors import FogError
+from fog_coordinator.placement import planner
+from fog_learning.core.job_reader import job_from
+
+BARS: Final[dict[str, tuple[str, float, str]]] = {
+    "large_trainer": ("at most", 3.0, "peak memory of a trainer, also as replica holder, in S"),
+    "large_server": ("at most", 3.5, "peak memory of the server, in S"),
+    "large_per_node": ("at most", 0.05, "what each node adds to it, 2 against 12 nodes at 10 M, in S"),
+    "large_control_mb": ("at most", 64.0, "peak memory of the coordinator or of `fogctl job result`, MB"),
+    "large_wear": ("at most", 0.01, "written in a round by a trainer, in S"),
+    "large_holder_wear": ("at most", 1.05, "the same by the replica holder"),
+    "large_server_wear": ("", 0.0, "the same by the server, with the two updates that wait in files"),
+    "large_cpu": ("at most", 0.6, "CPU of the workers in a round / that of the reference commit"),
+    "large_cpu_1m": ("at most", 1.0, "the same at 1 M"),
+    "large_raw_cpu": ("at most", 1.5, "CPU of a round with one step / bare paho loop over TLS, each with its broker"),
+    "large_plan_least": ("at least", 1.0, "the planner's memory / measured peak, lowest"),
+    "large_plan_most": ("at most", 1.3, "the same, highest"),
+    "huge_result_gib": ("at least", 2.0, "downloaded result of 600 M parameters on one node, GiB"),
+}
+REFERENCE: Final = "12d71a1"
+"""The commit whose workers hold and write whole models."""
+ROUNDS: Final = {1: 100, 25: 8, 100: 4}
+"""By millions of parameters."""
+TURNS: Final = 3
+TRAINERS: Final = ("agent-1", "agent-2")
+
+Trial = dict[str, Any]
+
+
+def job(millions: float, rounds: int) -> dict[str, Any]:
+    """FedAvg with one step of plain SGD. Two hidden layers of width w have w² + 76 w parameters."""
+    width = int(sqrt(1e6 * millions + 38**2)) - 38
+    return {**JOB, "model": {"name": "mlp", "hidden": [width, width]}, "train": {**JOB["train"], "rounds": rounds}}
+
+
+def run(millions: float, rounds: int, nodes: int = 2, tree: Path = ROOT) -> Trial:
+    sys.stderr.write(f"{millions:g} M parameters on {nodes} nodes{'' if tree == ROOT else f', at {REFERENCE}'}\n")
+    path = os.pathsep.join(str(tree / folder) for folder in ("common", "learning", "agent", "coordinator", "sim", "api", "fogctl"))
+    command = [sys.executable, "-P", "-W", "ignore", trial.__file__, str(nodes), json.dumps(job(millions, rounds))]
+    ended = subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, cwd=tempfile.gettempdir(), stdout=subprocess.PIPE, check=False)
+    if ended.returncode:
+        raise FogError("the trial has failed")
+    return dict(json.loads(ended.stdout))
+
+
+def measure() -> dict[str, dict[str, Any]]:
+    """Each `value` is the worst of its parts. Memory and wear are the highest of all turns, ratios of CPU their median."""
+    tiny, ours = run(0.001, 300)["peak"], dict[int, list[Trial]]()
+    cpu: dict[int, list[float]] = {}
+    raw: dict[int, list[float]] = {}
+    with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder, bare_broker() as (broker, port, ca):
+        unpack(REFERENCE, Path(folder))
+        for millions, rounds in [*ROUNDS.items()] * TURNS:
+            before, now = run(millions, rounds, tree=Path(folder)), run(millions, rounds)
+            cpu.setdefault(millions, []).append(_workers_s(now) / _workers_s(before))
+            if millions > 1:
+                ours.setdefault(millions, []).append(now)
+                bare = rawloop.measure(port, 2, rounds // 2, 1, now["size"] // 4, [broker.pid], ca)
+                raw.setdefault(millions, []).append(sum(now["cpu_s"].values()) / bare["cpu_s"])
+    parts: dict[str, dict[str, float]] = {}
+    for millions, trials in ours.items():
+        for name, value in (pair for each in trials for pair in _costs(each, tiny).items()):
+            found = parts.setdefault(name, {})
+            found[f"at_{millions}m"] = max(value, found.get(f"at_{millions}m", value))
+    planned = {
+        f"{role}_{millions}m": planner.ways(job_from(job(millions, 1)), 2)[0].memory[role]
+        / max(each["peak"][node] for each in trials for node in nodes)
+        for millions, trials in ours.items()
+        for role, nodes in (("trainer", TRAINERS), ("server", (SERVER,)))
+    }
+    few, many = run(10, 6), run(10, 6, nodes=12)
+    return {
+        **{name: {"value": max(found.values()), **found} for name, found in parts.items()},
+        "large_per_node": {"value": (many["peak"][SERVER] - few["peak"][SERVER]) / few["size"] / 10},
+        "large_cpu_1m": _ratios({1: cpu.pop(1)}),
+        "large_cpu": _ratios(cpu),
+        "large_raw_cpu": _ratios(raw),
+        "large_plan_least": {"value": min(planned.values()), **planned},
+        "large_plan_most": {"value": max(planned.values())},
+    }
+
+
+def measure_huge() -> dict[str, dict[str, Any]]:
+    """It needs 14 GB of memory and 25 GB of disk."""
+    tiny, huge = run(0.001, 300)["peak"], run(600, 3, nodes=1)
+    return {"huge_result_gib": {"value": huge["size"] / 2**30, **_costs(huge, tiny), "round_s": huge["wall_s"]["all"]}}
+
+
+def _costs(found: Trial, tiny: dict[str, int]) -> dict[str, float]:
+    size, more = found["size"], {name: peak - tiny[name] for name, peak in found["peak"].items()}
+    trainers = [node for node in TRAINERS if node in more]
+    return {
+        "large_trainer": max(more[node] for node in trainers) / size,
+        "large_server": more[SERVER] / size,
+        "large_control_mb": max(more["coordinator"], more["fogctl"]) / 1e6,
+        **{"large_holder_wear" if node == found["holder"] else "large_wear": found["written"][node] / size for node in trainers},
+        "large_server_wear": found["written"][SERVER] / size,
+    }
+
+
+def _workers_s(found: Trial) -> float:
+    return float(sum(found["cpu_s"][node] for node in (SERVER, *TRAINERS)))
+
+
+def _ratios(turns: dict[int, list[float]]) -> dict[str, float]:
+    medians = {f"at_{millions}m": median(each) for millions, each in turns.items()}
+    return {"value": max(medians.values()), **medians, "least": min(map(min, turns.values())), "most": max(map(max, turns.values()))}
