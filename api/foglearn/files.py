@@ -28,6 +28,8 @@ from foglearn.client import Client
 
 STALL_S: Final = 60.0
 """Time without new bytes after which a transfer is given up; the whole transfer has no limit."""
+CHECK_BYTES_S: Final = 10e6
+"""Least rate at which the coordinator reads a whole upload again, to check it."""
 POLL_S: Final = 0.1
 REOPEN_S: Final = 3.0
 """Silence after which a download asks for the file again: a coordinator that has restarted does not know the session."""
@@ -117,7 +119,7 @@ def _upload(client: Client, stream: BinaryIO) -> StoredFile:
             state = client.ask(ReadUpload(file.digest, client.session) if known else PutFile(file.digest, file.size_bytes, client.session))
             if state != before:
                 progress_at = client.now()
-            elif client.now() >= progress_at + STALL_S:
+            elif client.now() >= progress_at + STALL_S + (state.have_bytes == file.size_bytes) * file.size_bytes / CHECK_BYTES_S:
                 raise _stalled(file, state.have_bytes)
     if state.why:
         raise FogError(f"the coordinator cannot store the file: {state.why}")

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from msgspec.structs import replace
-
 from fog_common.errors import WireError
 from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.runtime.effects import RESULT, Result, decode_result
@@ -146,8 +144,6 @@ class ResultIntake:
 
     def _open(self, kind: str) -> Mailbox:
         blobs, limits = MemoryBlobs(), TransferLimits(guest_bytes=0)
-        if self._space is not None:  # which refuses what the disk cannot hold
-            limits = replace(limits, peer_bytes=4 * limits.max_blob_bytes)
         me = Address(COORDINATOR, CLOUD_SITE, "cloud", kind)
         job = kind.split("~", 1)[1]
         endpoint = Endpoint(me, self._fleet, job, self._boots, blobs, limits, sealer=self._sealer_of(job), space=self._space)

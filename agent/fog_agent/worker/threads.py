@@ -304,7 +304,9 @@ class Worker:
         backend = first_backend(setup, job, desired)
         if problems := hosting.preflight(job, backend, {peer.role for peer in desired.placement.tasks if peer.node == setup.node}):
             return problems
-        self._space = SpillFolder(self._store.folder, self._spare_memory, spares_disk=setup.sd_card or job.checkpoint_every_s > 0)
+        self._space = SpillFolder(
+            self._store.folder, self._spare_memory, spares_disk=setup.sd_card or job.checkpoint_every_s > 0, overflow_bytes=setup.memory_bytes // 2
+        )
         self._prepared = Prepared(job, backend, self._store, self._store.load(), measured_speed(setup, backend, self._store.folder), self._space)
         return self._prepared
 

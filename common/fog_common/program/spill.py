@@ -14,15 +14,12 @@ from typing import IO, Final
 from weakref import WeakSet
 
 from fog_common.buffers import allocate, map_file
-from fog_common.program.heap import return_freed_memory
 from fog_common.transfer.blobs import Purpose, Sink
 
 RESERVED_BYTES: Final = 256 << 20
 """Room on the disk that other nodes' bytes leave free; on small disks a twentieth."""
 WORKING_COPIES: Final = 3
 """Memory that stays free for the work on a blob, in its sizes: a sum in float64, and the mean."""
-OVERFLOW_BYTES: Final = 2 << 30
-"""One message up to this size may always lie in memory, so that a full disk stops nothing that needs no file."""
 FORGET_S: Final = 120.0
 """A sender that still waits asks again within this time."""
 SYNC_BYTES: Final = 32 << 20
@@ -37,12 +34,15 @@ def spare_disk_bytes(folder: Path) -> int:
 class SpillFolder:
     """A `fog_common.transfer.blobs.Space` on the disk of a folder. For one thread at a time."""
 
-    def __init__(self, folder: Path, spare_memory: Callable[[], int] = lambda: 0, spares_disk: bool = False, syncs: bool = False) -> None:
+    def __init__(
+        self, folder: Path, spare_memory: Callable[[], int] = lambda: 0, spares_disk: bool = False, syncs: bool = False, overflow_bytes: int = 2 << 30
+    ) -> None:
         """spare_memory: bytes that the process may still take. spares_disk: blobs that only wait do so in memory, while there is plenty.
         syncs: files go to the disk as they arrive, so that storing one does not stop the caller for long.
+        overflow_bytes: one message up to this size may always lie in memory, so that a full disk stops nothing that needs no file.
         """
         self.folder, self.syncs = folder, syncs
-        self._spare_memory, self._spares_disk = spare_memory, spares_disk
+        self._spare_memory, self._spares_disk, self._overflow_bytes = spare_memory, spares_disk, overflow_bytes
         self._arriving: WeakSet[_Arrival] = WeakSet()
         self.overflow: WeakSet[object] = WeakSet()
         """Buffers in memory that stand for a file."""
@@ -69,7 +69,7 @@ class SpillFolder:
         return arrival
 
     def _fits(self, size_bytes: int, purpose: Purpose) -> bool:
-        alone = not self.overflow and size_bytes <= OVERFLOW_BYTES
+        alone = not self.overflow and size_bytes <= self._overflow_bytes
         return purpose == "use" or alone or self._fits_disk(size_bytes, purpose) or self._fits_memory(size_bytes, 1.0)
 
     def _fits_disk(self, size_bytes: int, purpose: Purpose) -> bool:
@@ -132,7 +132,6 @@ class _Arrival:
         return self._memory.toreadonly()
 
     def _to_memory(self) -> None:
-        return_freed_memory()
         self._memory = rest = allocate(self._size)
         if self._purpose != "use":
             self._space.overflow.add(rest.obj)

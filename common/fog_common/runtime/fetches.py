@@ -48,6 +48,10 @@ class Fetches:
         asked = self._asked.get(task)
         return asked is not None and letter.view >= asked.tried.get(letter.node, letter.view + 1)
 
+    def asks(self, node: str) -> bool:
+        """Whether an answer of that node is awaited."""
+        return any(node in asked.tried for asked in self._asked.values())
+
     def came(self, task: str) -> None:
         """An answer is on its way to the disk."""
         self.timeouts.end(task)

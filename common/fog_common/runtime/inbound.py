@@ -53,7 +53,8 @@ class Inbound:
         table, program = self._hosted.table, self._hosted.program
         sender, receiver = table.peers.get(offer.sender), table.peers.get(offer.to)
         if offer.to == HOST:
-            return "store"
+            kept = any(peer.node == node and table.keeps(peer.task) for peer in table.peers.values())
+            return "store" if kept or self._hosted.fetches.asks(node) else "use"
         if sender is None or sender.node != node:
             return "use"
         if program.saves_calls and sender.task == table.root and table.keeps(sender.task):

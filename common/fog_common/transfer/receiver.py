@@ -354,13 +354,15 @@ class Receiver:
             source.drop(stream, seq)
 
     def _no_room(self, source: Source, offer: Offer, new: bool) -> str | None:
-        """As Source.no_room."""
-        if (why := source.no_room(offer, new, self.limits.peer_bytes)) or self._space is None:
+        """As Source.no_room. Large blobs that will be stored are limited by the disk instead."""
+        if self._space is None or not (large := [part for part in offer.parts if is_large(part.size)]):
+            return source.no_room(offer, new, self.limits.peer_bytes)
+        purpose = self._purpose_of(source.address.node, offer)
+        stored = sum(part.size for part in large if not part.digest.startswith(REST)) if purpose == "store" else 0
+        if why := source.no_room(offer, new, self.limits.peer_bytes + stored):
             return why
-        size = sum(
-            part.size for part in offer.parts if is_large(part.size) and part.digest not in source.by_digest and part.digest not in self._blobs
-        )
-        return None if not size or self._space.has_room(size, self._purpose_of(source.address.node, offer)) else "full"
+        size = sum(part.size for part in large if part.digest not in source.by_digest and part.digest not in self._blobs)
+        return None if not size or self._space.has_room(size, purpose) else "full"
 
     def _assembly(self, now: float, source: Source, offer: Offer, part: BlobPart) -> Assembly:
         credit_bytes, source.credit_bytes = source.credit_bytes, 0

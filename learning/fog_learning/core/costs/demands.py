@@ -12,6 +12,7 @@ send; the next phase begins when the slowest message has arrived. FLOPs follow f
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import prod
 from typing import Any, Final
 
@@ -19,6 +20,7 @@ from msgspec import Struct
 
 from fog_common.buffers import is_large
 from fog_learning.data.known import DATASETS
+from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
@@ -130,6 +132,14 @@ class Demands(Struct, frozen=True, kw_only=True):
 def value_bytes(job: JobFile) -> int:
     """Bytes of one value of the job's dtype."""
     return 8 if job.train.dtype == "float64" else 4
+
+
+def shared_values(spec: ModelSpec, layers: Sequence[str]) -> int:
+    """Parameters of the blocks that travel."""
+    if not layers:
+        return spec.exchanged
+    blocks = {block.name: block.parameters for block in spec.facts() if block.parameters}
+    return sum(blocks.get(name, 0) for name in shared_blocks(layers, blocks))
 
 
 def worker_bytes(job: JobFile, parameters: int, activations: float, copies: float) -> int:

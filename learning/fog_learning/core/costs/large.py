@@ -8,10 +8,9 @@ from typing import Final
 from msgspec import UNSET
 
 from fog_common.buffers import is_large
-from fog_learning.core.costs.demands import value_bytes
+from fog_learning.core.costs.demands import shared_values, value_bytes
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
-from fog_learning.protocols.star.traffic import shared_values
 
 MARGIN: Final = 0.2
 NODE_BYTES: Final = 500_000

@@ -7,7 +7,18 @@ from typing import Final
 from msgspec import UNSET, Struct
 
 from fog_learning.compression.descriptor import CODING_COPIES, link_bytes
-from fog_learning.core.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, evaluation, expected_steps, role_bytes, value_bytes
+from fog_learning.core.costs.demands import (
+    STANDARD_BLOCKS,
+    TRAIN,
+    UPDATE_FLOPS,
+    Demands,
+    Phase,
+    evaluation,
+    expected_steps,
+    role_bytes,
+    shared_values,
+    value_bytes,
+)
 from fog_learning.core.costs.large import averaging_copies, large_bytes, training_copies
 from fog_learning.core.op import CODE_FLOPS, combined
 from fog_learning.core.round_settings import StarSettings
@@ -15,7 +26,6 @@ from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 from fog_learning.models.layers import Flatten, Linear, Relu
 from fog_learning.protocols.evaluator.remote import EVALUATOR
-from fog_learning.protocols.star.traffic import shared_values
 from fog_learning.protocols.star.trainer import UNDONE
 
 WITHOUT_GRAPH: Final = 0.4

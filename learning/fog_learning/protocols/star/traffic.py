@@ -8,21 +8,12 @@ from msgspec import Struct
 
 from fog_common.runtime.machine import RoundRecord
 from fog_learning.compression.descriptor import link_bytes
-from fog_learning.core.costs.demands import expected_steps
+from fog_learning.core.costs.demands import expected_steps, shared_values
 from fog_learning.core.costs.demands import value_bytes as job_value_bytes
 from fog_learning.core.costs.traffic import Count, Traffic
 from fog_learning.core.round_settings import StarSettings
-from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
-
-
-def shared_values(spec: ModelSpec, layers: Sequence[str]) -> int:
-    """Parameters of the blocks that travel."""
-    if not layers:
-        return spec.exchanged
-    blocks = {block.name: block.parameters for block in spec.facts() if block.parameters}
-    return sum(blocks.get(name, 0) for name in shared_blocks(layers, blocks))
 
 
 def per_step(spec: ModelSpec, nodes: int, local_steps: int = 1, value_bytes: int = 4, layers: Sequence[str] = (), sampled: bool = False) -> Traffic:

@@ -22,12 +22,12 @@ LARGE = {"model": {"name": "mlp", "hidden": [4962, 4962]}, "data": {"name": "dig
 
 @dataclass
 class Board(StandIn):
-    disk: int = 10**10
+    room: int = 10**10
     sd_card: bool = False
 
     @property
     def profile(self):
-        return replace(super().profile, disk_free_bytes=self.disk, sd_card=self.sd_card, memory_bytes=1 << 32, memory_free_bytes=1 << 32)
+        return replace(super().profile, disk_free_bytes=self.room, sd_card=self.sd_card, memory_bytes=1 << 32, memory_free_bytes=1 << 32)
 
 
 def placed(*nodes):
@@ -39,14 +39,14 @@ def placed(*nodes):
 
 
 def test_the_server_goes_where_its_checkpoints_have_room():
-    assert placed(Board("cloud-1", "cloud", "cloud", disk=10**8), Board("cloud-2", "cloud", "cloud"), Board("pi-1")).live()["server"] == "cloud-2"
+    assert placed(Board("cloud-1", "cloud", "cloud", room=10**8), Board("cloud-2", "cloud", "cloud"), Board("pi-1")).live()["server"] == "cloud-2"
 
 
 def test_a_job_without_room_waits_with_the_numbers():
-    assert "300 MB of disk needed, 100 MB free" in placed(Board("cloud-1", "cloud", "cloud", disk=10**8), Board("pi-1", disk=10**8)).status()["line"]
+    assert "300 MB of disk needed, 100 MB free" in placed(Board("cloud-1", "cloud", "cloud", room=10**8), Board("pi-1", room=10**8)).status()["line"]
 
 
-@pytest.mark.parametrize(("second", "holder"), [({}, "pi-2"), ({"site": "far"}, "pi-2"), ({"sd_card": True}, "pi-1"), ({"disk": 10**8}, "pi-1")])
+@pytest.mark.parametrize(("second", "holder"), [({}, "pi-2"), ({"site": "far"}, "pi-2"), ({"sd_card": True}, "pi-1"), ({"room": 10**8}, "pi-1")])
 def test_replicas_avoid_an_sd_card_if_another_disk_has_room(second, holder):
     world = placed(Board("cloud-1", "cloud", "hall"), Board("pi-1", site="hall", sd_card=True), Board("pi-2", **second))
     assert world.status()["buddies"] == {"server": holder}
