@@ -64,6 +64,7 @@ nav:
           - how-to/own-metrics.md
           - how-to/flower.md
           - how-to/compress.md
+          - how-to/large-models.md
           - how-to/stragglers.md
           - how-to/manage-jobs.md
           - how-to/python.md
@@ -124,6 +125,7 @@ nav:
           - results/fault-tolerance.md
           - results/serving.md
           - results/photo-costs.md
+          - results/large-models.md
           - results/split-inference-costs.md
           - results/placement-accuracy.md
           - results/time-series.md

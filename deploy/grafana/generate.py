@@ -286,7 +286,7 @@ def node() -> Json:
             series(
                 "Written to disk per day",
                 "bytes",
-                ('86400 * sum by (node) (rate(fog_worker_disk_written_bytes_total{node=~"$node"}[1h]))', "{{node}}"),
+                (f"86400 * rate(fog_node_disk_written_bytes_total{N}[1h])", "{{node}}"),
                 about="At the pace of the last hour. To spare SD cards, set checkpoint.every_s in the job.",
             ),
             series("Temperature", "celsius", (f"fog_node_temperature_celsius{N}", "{{node}}")),

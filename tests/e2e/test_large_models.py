@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from contextlib import suppress
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 from bench.chaos import fleet as chaos
@@ -66,6 +68,10 @@ class Job:
     def labels(self, node, task="server"):
         return sorted(int(path.stem) for path in self.fleet.saves_of(self.name, task)[node].glob("*") if path.suffix in (".save", ".replica"))
 
+    def written(self, node):
+        with urlopen(self.fleet.metrics_url) as page:
+            return sum(map(float, re.findall(rf'fog_node_disk_written_bytes_total{{node="{node}".*}} (\S+)', page.read().decode())))
+
     def digest(self, folder):
         self.until(lambda: self.status()["state"] in ("finished", "failed"))
         assert [each["updates"] for each in self.status()["history"]] == [2] * JOB["train"]["rounds"]
@@ -98,6 +104,7 @@ def test_a_fault_in_the_middle_of_a_model_changes_no_bit(running, digest, tmp_pa
         job.until(lambda: "free some space" in str(job.status()))
     job.fleet.heal(fault, job.client)
     assert job.digest(tmp_path) == digest
+    job.until(lambda: job.written(SERVER) > 3 * SIZE)
     assert sorted(path.suffix for path in tmp_path.iterdir()) == [".json", ".safetensors"]
 
 

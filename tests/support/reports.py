@@ -48,7 +48,7 @@ def counters(seconds: float, source: str = "measured") -> dict[str, float]:
 def beat(node: str, seconds: float, *workers: WorkerState, nonce: str = "n1", source: str = "measured", **changes: Any) -> Heartbeat:
     values: dict[str, Any] = {
         "gauges": GAUGES,
-        "counters": counters(seconds, source),
+        "counters": counters(seconds, source) | ({"disk_written_bytes": seconds * 1000} if workers else {}),
         "energy_j": {source: seconds * 3.375},
         "uptime_s": seconds,
         **changes,
@@ -92,7 +92,6 @@ def measuring(worker: WorkerState, seconds: float) -> WorkerState:
         gauges={
             "rss_bytes": 1.3e8,
             "spool_bytes": 4096.0,
-            "disk_written_bytes": 8192.0,
             "ops_queued": 2.0,
             "step_seconds": 0.012,
             "consensus_error": 0.004,

@@ -18,6 +18,7 @@ from fog_common.energy.model import carbon_g
 from fog_common.program.child import resident_bytes
 from fog_common.program.errand import Errand
 from fog_common.wire.messages import WorkerState
+from fog_common.wire.planes import WRITTEN
 
 
 class _Probe:
@@ -45,8 +46,8 @@ class Gauges:
     def __init__(self, meter: Meter, folder: Path, root: Path = Path("/")) -> None:
         self._meter, self._folder, self._root = meter, folder, root
         self._counters: dict[str, float] = {}
-        self._past = [0.0, 0.0, 0.0]
-        """CPU seconds, bytes sent, bytes received of workers that have ended."""
+        self._past = [0.0] * 4
+        """CPU seconds, bytes sent, received and written of workers that have ended."""
         self._live: dict[str, tuple[int, list[float]]] = {}
         self._preparing_j: dict[str, float] = {}
         self._ticks = probes.cpu_times(root)
@@ -82,19 +83,24 @@ class Gauges:
 
     def on_worker(self, state: WorkerState) -> bool:
         """Take a worker's sums. True: it was preparing, and these joules must leave with the same heartbeat, or they would count as training."""
-        incarnation, totals = self._live.get(state.job, (state.incarnation, [0.0, 0.0, 0.0]))
+        incarnation, totals = self._live.get(state.job, (state.incarnation, [0.0] * 4))
         if incarnation != state.incarnation:
             self._past = [past + last for past, last in zip(self._past, totals, strict=True)]
-        now = [state.counters.get("cpu_seconds", 0.0), float(state.sent.with_control), float(state.received.with_control)]
+        now = [
+            state.counters.get("cpu_seconds", 0.0),
+            float(state.sent.with_control),
+            float(state.received.with_control),
+            state.counters.get(WRITTEN, 0.0),
+        ]
         self._live[state.job] = (state.incarnation, now)
         before, self._preparing_j[state.job] = self._preparing_j.get(state.job, 0.0), state.usage.preparing_j
         return before != state.usage.preparing_j
 
     def sample(self, now: float, workers: dict[str, int]) -> Sample:
         """Measure now. workers: resident bytes by job."""
-        cpu, sent, received = (past + sum(totals[i] for _, totals in self._live.values()) for i, past in enumerate(self._past))
+        cpu, sent, received, written = (past + sum(totals[i] for _, totals in self._live.values()) for i, past in enumerate(self._past))
         own = (time.process_time(), self._counters.get("ctl_sent_bytes", 0.0), self._counters.get("ctl_received_bytes", 0.0))
-        data = {name: value for name, value in (("data_sent_bytes", sent), ("data_received_bytes", received)) if value}
+        data = {name: value for name, value in (("data_sent_bytes", sent), ("data_received_bytes", received), (WRITTEN, written)) if value}
         self._temperature.start()
         self._battery.start()
         used = self._meter.sample(now, cpu, sent, received, own)

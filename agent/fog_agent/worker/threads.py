@@ -60,6 +60,7 @@ from fog_common.runtime.requests import Offering, Requested, Respond
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.messages import DesiredJob
+from fog_common.wire.planes import WRITTEN
 from fog_learning.core.backend import Backend
 from fog_learning.serving.inference.messages import InferReply, InferRequest
 
@@ -338,7 +339,7 @@ class Worker:
         if self._setup.metrics:
             report.state.counters["cpu_seconds"] = child.process_time()
             if self._space is not None:
-                report.state.gauges["disk_written_bytes"] = float(self._store.written_bytes + self._space.written_bytes)
+                report.state.counters[WRITTEN] = float(self._store.written_bytes + self._space.written_bytes)
             report.state.gauges["rss_bytes"] = self._rss_bytes()
         with contextlib.suppress(OSError):  # the daemon is gone: the reader thread ends the worker
             pipe.send(self._sock, report)

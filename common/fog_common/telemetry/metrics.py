@@ -14,6 +14,8 @@ from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct
 
+from fog_common.wire.planes import WRITTEN
+
 Value = float
 Sample = tuple[tuple[str, ...], Value]
 """(label values in the metric's order, value)"""
@@ -100,7 +102,7 @@ METRICS: Final = (
         "Time from sending a message until the receiver acknowledges it with all its tensors, by the sender's clock.",
     ),
     Metric("fog_round_duration_seconds", "histogram", "Time between the ends of two consecutive rounds, over all jobs."),
-    # -- nodes: at most 20 series each while idle ------------------------------------------
+    # -- nodes: at most 20 series each, and one more once they have written checkpoints ----
     Metric("fog_node_up", "gauge", "1 while the node sends heartbeats, and 0 once it has left or missed three of them.", _NODE),
     Metric("fog_node_stopped", "gauge", "1 while the node is offline because its agent was shut down cleanly. Otherwise absent.", _NODE),
     Metric("fog_node_last_seen_timestamp_seconds", "gauge", "Unix time of the node's last message, by the coordinator's clock.", _NODE),
@@ -108,6 +110,12 @@ METRICS: Final = (
     Metric("fog_node_memory_used_bytes", "gauge", "Memory in use on the node.", _NODE),
     Metric("fog_node_memory_free_bytes", "gauge", "Memory available on the node.", _NODE),
     Metric("fog_node_disk_free_bytes", "gauge", "Free disk space in the agent's state folder.", _NODE),
+    Metric(
+        "fog_node_disk_written_bytes_total",
+        "counter",
+        "Bytes that the node's workers have written for checkpoints, replicas and waiting updates.",
+        _NODE,
+    ),
     Metric("fog_node_temperature_celsius", "gauge", "Temperature of the node's hottest sensor.", _NODE),
     Metric("fog_node_battery_ratio", "gauge", "Battery charge, from 0 to 1.", _NODE),
     Metric("fog_node_agent_resident_bytes", "gauge", "Resident memory of the agent, without its workers.", _NODE),
@@ -254,12 +262,6 @@ METRICS: Final = (
         _WORKER,
     ),
     Metric(
-        "fog_worker_disk_written_bytes_total",
-        "counter",
-        "Bytes of checkpoints, replicas and waiting updates that the worker has put into files since it started.",
-        _WORKER,
-    ),
-    Metric(
         "fog_worker_spool_bytes", "gauge", "Bytes of the updates that the worker keeps because no checkpoint of the root includes them yet.", _WORKER
     ),
     Metric("fog_worker_queued_ops", "gauge", "Computations waiting in the worker's queue.", _WORKER),
@@ -340,7 +342,8 @@ NODE_GAUGES: Final = {
     "rtt_seconds": "fog_link_rtt_seconds",
     "bandwidth_bytes_per_second": "fog_link_bandwidth_bytes_per_second",
 }
-NODE_COUNTERS: Final = {
+NODE_COUNTERS: Final[dict[str, tuple[str, tuple[str, ...]]]] = {
+    WRITTEN: ("fog_node_disk_written_bytes_total", ()),
     **{f"{plane}_{direction}_bytes": ("fog_node_bytes_total", (plane, direction)) for plane in ("ctl", "data") for direction in DIRECTIONS},
     **{
         joules(source, use): ("fog_node_energy_joules_total", (source, "idle" if use == "tail" else use))
@@ -348,7 +351,7 @@ NODE_COUNTERS: Final = {
         for use in (*USES, UNDIVIDED)
     },
 }
-"""Counter of a node -> (metric, its last labels). The tail counts as idle, so that a node has at most 20 series."""
+"""Counter of a node -> (metric, its last labels). The tail counts as idle, so that a node has few series."""
 
 
 def add_node(samples: Samples, node: str, site: str, gauges: Mapping[str, float], totals: Mapping[str, float]) -> None:
@@ -357,7 +360,7 @@ def add_node(samples: Samples, node: str, site: str, gauges: Mapping[str, float]
     for name, metric in NODE_GAUGES.items():
         if (value := gauges.get(name)) is not None:
             samples.setdefault(metric, []).append((labels, value))
-    sums: dict[tuple[str, tuple[str, str]], float] = {}
+    sums: dict[tuple[str, tuple[str, ...]], float] = {}
     for name, value in totals.items():
         if (series := NODE_COUNTERS.get(name)) is not None:
             sums[series] = sums.get(series, 0.0) + value
@@ -367,7 +370,6 @@ def add_node(samples: Samples, node: str, site: str, gauges: Mapping[str, float]
 
 WORKER_GAUGES: Final = {
     "spool_bytes": "fog_worker_spool_bytes",
-    "disk_written_bytes": "fog_worker_disk_written_bytes_total",
     "ops_queued": "fog_worker_queued_ops",
     "rss_bytes": "fog_worker_resident_bytes",
     "step_seconds": "fog_worker_step_seconds",

@@ -13,6 +13,8 @@ ByteUse = Literal["payload", "joiners", "headers", "acks", "copies", "result"]
 """Each byte that a worker sends has one use; `fog_common.wire.api.jobs.ByteParts` explains them."""
 SENT_AS: Final[dict[ByteUse, str]] = {use: f"sent_{use}" for use in get_args(ByteUse)}
 """Use -> the worker's counter of its bytes."""
+WRITTEN: Final = "disk_written_bytes"
+"""Counter of a worker and of its node: bytes of checkpoints, replicas and waiting updates that went into files."""
 SAVED: Final = "saved_bytes"
 """The worker's counter of the bytes of its Saves, and of the copies that it keeps."""
 

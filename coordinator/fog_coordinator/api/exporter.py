@@ -176,7 +176,9 @@ class Exporter:
         else:
             add("fog_job_round", float(status.current_round(core, job)))
             add("fog_job_rounds", float(job.rounds))
-            add("fog_job_progress_timestamp_seconds", core.wall.at(max(job.since, newest.at if newest is not None else 0.0)))
+            shown_at = max(job.since, newest.at if newest is not None else 0.0)
+            unshown_s = job.spec.get("checkpoint", {}).get("every_s", 0.0)  # rounds that wait for their checkpoint are no stall
+            add("fog_job_progress_timestamp_seconds", core.wall.at(max(shown_at, min(now, shown_at + unshown_s))))
         if newest is not None:
             before = history.rounds.get(history.newest - 1)
             add("fog_job_round_seconds", duration(newest.record, before.record if before is not None else None))

@@ -1,4 +1,4 @@
-"""Trainers whose disks are slower than their rounds: updates travel while they are saved, and nothing falls behind."""
+"""Trainers whose disks are slower than their rounds: only updates that may count late are saved, and no checkpoint falls behind."""
 
 from __future__ import annotations
 
@@ -28,4 +28,4 @@ def test_the_saves_of_trainers_and_the_copy_keep_up_with_the_server(late: str):
     status = world.run(world.submit(spec), 600.0)
     assert [record["updates"] for record in status["history"]] == [3] * ROUNDS
     assert behind.pop("copy") <= 2
-    assert max(behind.values()) == (1 if late == "drop" else 0)
+    assert max(behind.values()) == (ROUNDS if late == "drop" else 0)

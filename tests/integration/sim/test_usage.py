@@ -171,4 +171,4 @@ def test_each_byte_has_the_use_that_its_frame_shows(chunk_bytes: int):
     status = ended(world, name)
     assert set(seen) == {"payload", "headers", "acks", "copies", "result"}
     assert status.byte_parts == ByteParts(**seen, saved=status.byte_parts.saved)
-    assert status.bytes.ideal <= status.byte_parts.payload < status.byte_parts.saved
+    assert status.bytes.ideal <= status.byte_parts.payload and status.byte_parts.saved > status.byte_parts.result

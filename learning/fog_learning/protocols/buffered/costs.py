@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import RoundRecord
 from fog_learning.compression.descriptor import CODING_COPIES, link_bytes
 from fog_learning.compression.messages import CHANGES
-from fog_learning.core.costs.demands import Demands, role_bytes, value_bytes
+from fog_learning.core.costs.demands import Demands, role_bytes, shared_values, value_bytes
 from fog_learning.core.costs.large import large_bytes
 from fog_learning.core.costs.traffic import Count
 from fog_learning.core.method import Method
@@ -30,7 +30,7 @@ def _sampled(job: JobFile, size: int) -> JobFile:
 def _sizes(job: JobFile, plan: Struct, spec: ModelSpec, size: int) -> tuple[float, tuple[float, float] | None]:
     """Bytes of the averaged blocks: whole, and (up, down) as compressed changes."""
     assert isinstance(plan, StarSettings)
-    return float(star_traffic.shared_values(spec, plan.layers) * value_bytes(job)), link_bytes(job, spec, size, plan.layers)
+    return float(shared_values(spec, plan.layers) * value_bytes(job)), link_bytes(job, spec, size, plan.layers)
 
 
 def _exchange(job: JobFile, plan: Struct, spec: ModelSpec, size: int, slots: int) -> tuple[float, float]:

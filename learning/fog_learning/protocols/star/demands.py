@@ -60,7 +60,7 @@ def demands(
     """Updates that the server holds until the round closes."""
     flops = UPDATE_FLOPS * parameters * (updates + 1) + (combined(parameters, updates, job.averaging.rule) if kept else 0.0)
     server = Phase("server", flops + coded * CODE_FLOPS * parameters, updates + 1 + coded, to="trainer", bytes=down, cast=chosen is None, saves=1)
-    training, averaging = 4.0, 7.0 + kept
+    training, averaging = 4.0, 7.0 + max(kept, updates * up / max(1.0, weights))  # small updates arrive in memory, all at once
     if large_bytes(job, spec):
         holds_call = (saves_first and not coded) or passes > 1 or job.checkpoint_every_s or job.stragglers.quorum < 1
         training = training_copies(job, spec) + bool(holds_call) + 2 * (passes > 1)

@@ -20,6 +20,7 @@ import msgspec
 from fog_common.errors import ConfigError, FogError, Refused
 from fog_common.files.folder import FileFolder
 from fog_common.program.tether import die_with_parent
+from fog_common.wire.api.files import MOST_ONNX_BYTES
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.serving import Export
 from fog_common.wire.text import printable
@@ -41,6 +42,8 @@ def main() -> int:
     parser.add_argument("--memory-mb", type=int, help="default: 1024, and 12 times that size")
     options = parser.parse_args()
     size_mb = options.source.stat().st_size >> 20 if options.source.is_file() else 0
+    if size_mb >= MOST_ONNX_BYTES >> 20:
+        return _say(f"the model has {size_mb} MiB, and an ONNX model can have {MOST_ONNX_BYTES >> 20} MiB; use it in Python with foglearn.load")
     size_mb = max(size_mb, _claimed_mb(options.claimed, options.folder))
     cpu_s, memory_mb = options.cpu_s or 20 + (10 * size_mb if options.claimed else size_mb // 4), options.memory_mb or 1024 + 12 * size_mb
     parent = os.getpid()
