@@ -156,6 +156,8 @@ def _write_own(body: JobResult, read: Callable[[str], memoryview], shared: memor
 
 def _weights(client: Client, folder: Path, digest: str) -> memoryview:
     """Download a stored file into the folder, where a later try finds what has come, and map it. The whole file keeps no name."""
+    folder.mkdir(parents=True, exist_ok=True)
+    tempfile.TemporaryFile(dir=folder).close()  # a folder that takes no file is named in the error
     store = FileFolder(folder)
     fetch_into(client, digest, store)
     with store.path(digest).open("rb") as file:

@@ -112,7 +112,7 @@ class MeasuringNode(StandIn):
 
     def heartbeat(self, now: float) -> Heartbeat:
         said = super().heartbeat(now)
-        full = beat(self.name, said.uptime_s, nonce=said.nonce)
+        full = beat(self.name, said.uptime_s, *said.workers, nonce=said.nonce)
         began = self.born if self.counted_from is None else self.counted_from
         workers = tuple(_at_work(measuring(worker, now - began)) if worker.phase == "ready" else worker for worker in said.workers)
         return replace(said, workers=workers, gauges=full.gauges, counters=full.counters, energy_j=full.energy_j)
