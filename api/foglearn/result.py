@@ -16,11 +16,13 @@ import msgspec
 from fog_common.buffers import is_large, map_file, pieces
 from fog_common.errors import ConfigError, WireError
 from fog_common.files.folder import FileFolder
+from fog_common.files.store import MemoryFiles
 from fog_common.formats import FORMAT
+from fog_common.program.spill import spare_disk_bytes
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import JobResult, ModelCard
 from fog_common.wire.api.shown import shown
-from fog_common.wire.api.verbs import FetchResult
+from fog_common.wire.api.verbs import FetchResult, OpenFile
 from fog_common.wire.own_models import LACKS
 from fog_learning import load
 from foglearn.client import Client
@@ -84,8 +86,7 @@ class Result:
 
 def download_result(client: Client, job: str, round_: str = "", project: str = "") -> Result:
     """Errors as of `fetch`."""
-    with tempfile.TemporaryDirectory(prefix="foglearn-") as folder:
-        return Result(client.ask(FetchResult(job, round_)), partial(_weights, client, Path(folder)), project)
+    return Result(client.ask(FetchResult(job, round_)), partial(_unsaved_weights, client), project)
 
 
 def fetch(client: Client, job: str, folder: Path, round_: str = "") -> dict[str, Any]:
@@ -163,6 +164,20 @@ def _weights(client: Client, folder: Path, digest: str) -> memoryview:
     with store.path(digest).open("rb") as file:
         store.delete(digest)
         return map_file(file) if is_large(os.fstat(file.fileno()).st_size) else memoryview(file.read())
+
+
+def _unsaved_weights(client: Client, digest: str) -> memoryview:
+    """Download a stored file into the temporary folder if it is large and fits there, and otherwise into memory."""
+    try:
+        room_bytes = spare_disk_bytes(Path(tempfile.gettempdir()))
+    except OSError:  # a read-only system
+        room_bytes = 0
+    if is_large(size_bytes := client.ask(OpenFile(digest, client.session)).size_bytes) and size_bytes <= room_bytes:
+        with tempfile.TemporaryDirectory(prefix="foglearn-") as folder:
+            return _weights(client, Path(folder), digest)
+    store = MemoryFiles()
+    fetch_into(client, digest, store)
+    return memoryview(store.contents[digest])
 
 
 def check_folder(folder: Path) -> None:

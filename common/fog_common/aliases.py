@@ -245,6 +245,7 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
     "fog_learning.serving.export.files.COPIES": "fog_learning.serving.export.memory.LOAD_COPIES",
     **_moved("fog_agent.worker", "fog_agent.worker.core", "LEAST_S REPORT_S"),
     **_moved("fog_agent.worker", "fog_agent.worker.threads", "MEMORY_S Worker main"),
+    **_moved("fog_agent.worker.threads", "fog_common.program.heap", "KEPT_BYTES MAPPED_BYTES"),
     "fog_agent.worker.RETRY_SAVE_S": Gone("the worker has no such setting; remove the import"),
     "fog_agent.worker.Workbench": "fog_learning.core.backend.Backend",
     "fog_common.energy.model.JoulesPerByte": Kept("fog_common.energy.deprecated.JoulesPerByte", "fog_common.energy.hardware.RADIOS"),

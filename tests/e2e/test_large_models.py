@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import re
+import tempfile
 import time
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 from urllib.request import urlopen
 
 import pytest
@@ -16,7 +18,7 @@ import foglearn
 from fog_common import buffers
 from fog_sim.faults import Fault
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.result import fetch
+from foglearn.result import download_result, fetch
 from support.broker import needs
 
 SERVER, HOLDER, OTHER = "cloud-1", "agent-1", "agent-2"
@@ -115,6 +117,18 @@ def test_a_coordinator_that_dies_in_the_middle_of_the_result_gets_it_again(runni
     job.fleet.kill("coordinator")
     job.fleet.start_coordinator()
     assert job.digest(tmp_path) == digest
+
+
+def test_a_program_gets_the_result_with_and_without_a_temporary_folder(running, tmp_path, monkeypatch):
+    job = Job(running, train=JOB["train"] | {"rounds": 1})
+    job.until(lambda: job.status()["state"] == "finished")
+    with job.fleet.client(30.0) as client:
+        mapped = download_result(client, job.name)
+    assert mapped.digest in Path("/proc/self/maps").read_text()
+    with job.fleet.client(30.0) as client, monkeypatch.context() as patch:
+        patch.setattr(tempfile, "gettempdir", Mock(side_effect=FileNotFoundError))
+        held = download_result(client, job.name)
+    assert held.save(tmp_path / "held").read_bytes() == mapped.save(tmp_path / "mapped").read_bytes()
 
 
 def test_a_pause_writes_the_deferred_checkpoint(running, digest, tmp_path):

@@ -45,6 +45,7 @@ from fog_agent.worker.personalised_model import keep, write_model
 from fog_agent.worker.tickets import NO_TASK, Tickets
 from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
+from fog_common.deprecation import old_names
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, OpError, TooLarge
 from fog_common.files.folder import FileFolder
@@ -85,6 +86,7 @@ def measured_speed(setup: WorkerSetup, backend: Backend, folder: Path) -> dict[s
 
 
 log = logging.getLogger(__name__)
+__getattr__ = old_names(__name__)
 
 MEMORY_S: Final = 1.0
 """Seconds between two reads of the resident memory: reports of short rounds are frequent, and the read is their most expensive part."""

@@ -116,8 +116,9 @@ def buddies(
     """For each stateful task another node of the job that keeps a copy of its Saves; a known buddy stays while it is usable.
 
     usable: whether a node of the job runs a live task of it. may_keep: (node, role of the task) -> whether it may have the copy. refusers: task ->
-    nodes that kept none, which come last. Then same site first, then by `disk_rank`, the same tier, and the fewest copies. In a job that
-    compresses, a copy is much larger than an update, so that nodes with less than a tenth of the best `rate` come behind the others.
+    nodes that kept none, which come last. Then same site first, then by `disk_rank`, the same tier, and the fewest copies; for the root
+    `disk_rank` comes before the site. In a job that compresses, a copy is much larger than an update, so that nodes with less than a
+    tenth of the best `rate` come behind the others.
     """
     chosen: dict[str, str] = {}
     load: dict[str, int] = {}
