@@ -41,7 +41,8 @@ REFERENCE: Final = "12d71a1"
 """The commit whose workers hold and write whole models."""
 ROUNDS: Final = {1: 100, 25: 8, 100: 4}
 """By millions of parameters."""
-TURNS: Final = 3
+TURNS: Final = {1: 9, 25: 5, 100: 3}
+"""Short trials vary most with the speed of the machine."""
 TRAINERS: Final = ("agent-1", "agent-2")
 
 Trial = dict[str, Any]
@@ -70,7 +71,8 @@ def measure() -> dict[str, dict[str, Any]]:
     raw: dict[int, list[float]] = {}
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder, bare_broker() as (broker, port, ca):
         unpack(REFERENCE, Path(folder))
-        for millions, rounds in [*ROUNDS.items()] * TURNS:
+        for millions in (size for size, turns in TURNS.items() for _ in range(turns)):
+            rounds = ROUNDS[millions]
             before, now = run(millions, rounds, tree=Path(folder)), run(millions, rounds)
             cpu.setdefault(millions, []).append(_workers_s(now) / _workers_s(before))
             if millions > 1:

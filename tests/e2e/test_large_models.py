@@ -45,7 +45,7 @@ def digest():
 def running(tmp_path_factory):
     needs("mosquitto", find_mosquitto())
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(chaos, "DISK_BYTES", 30 * SIZE)
+        patch.setattr(chaos, "DISK_BYTES", 45 * SIZE)  # each job of this module leaves its checkpoints
         with chaos.ChaosFleet(tmp_path_factory.mktemp("large"), 2, backend="torch") as fleet, fleet.client(30.0) as client:
             yield fleet, client
 

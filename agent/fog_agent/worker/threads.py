@@ -52,7 +52,7 @@ from fog_common.files.folder import FileFolder
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.roles import Keys
 from fog_common.program import child
-from fog_common.program.heap import keep_freed_memory, return_freed_memory
+from fog_common.program.heap import keep_freed_memory, release_spare, return_freed_memory
 from fog_common.program.logs import log_to_stderr
 from fog_common.program.spill import SpillFolder
 from fog_common.runtime.effects import Compute, Persist, Withdraw
@@ -382,6 +382,7 @@ class Worker:
             self.core.host.on_begun(compute)
 
     def _run_op(self, compute: Compute) -> OpDone | OpFailed:
+        release_spare()
         host, prepared = self.core.host, self._prepared
         assert host is not None and prepared is not None
         clock = _op_time if self._setup.shares_machine else time.perf_counter

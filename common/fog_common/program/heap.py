@@ -1,9 +1,14 @@
-"""The C heap of a worker."""
+"""Freed memory that a worker keeps for its next round: in the C heap, and in one large buffer."""
 
 from __future__ import annotations
 
 import ctypes
+from collections import deque
+from contextlib import suppress
 from typing import Final
+from weakref import finalize
+
+from fog_common.buffers import allocate
 
 MAPPED_BYTES: Final = 32 << 20
 """Buffers from this size on are still returned as soon as they are freed."""
@@ -12,6 +17,8 @@ KEPT_BYTES: Final = 64 << 20
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 _M_ARENA_MAX: Final = -8
+
+_spare: deque[memoryview] = deque(maxlen=1)
 
 
 def keep_freed_memory() -> None:
@@ -32,3 +39,23 @@ def return_freed_memory() -> None:
     """Give all free pages back, after a model was loaded or before a large buffer is taken beside the heap. Does nothing without glibc."""
     if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
         trim(0)
+
+
+def recycle(size_bytes: int) -> memoryview:
+    """As `allocate`, with any content, for a caller that writes every byte.
+
+    The last such buffer that was freed is kept as a spare, and used again if it has about this size: the kernel would have to clear new pages.
+    """
+    memory, slack = memoryview(b""), size_bytes // 16
+    with suppress(IndexError):
+        memory = _spare.pop()
+    if not size_bytes <= len(memory) <= size_bytes + 2 * slack:
+        memory = allocate(size_bytes + slack)
+    lease = (ctypes.c_char * size_bytes).from_buffer(memory)
+    finalize(lease, _spare.append, memory)  # every view keeps the lease alive
+    return memoryview(lease).cast("B")
+
+
+def release_spare() -> None:
+    """Free the spare of `recycle`, before work that takes its memory elsewhere."""
+    _spare.clear()

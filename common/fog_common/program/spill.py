@@ -14,6 +14,7 @@ from typing import IO, Final
 from weakref import WeakSet
 
 from fog_common.buffers import allocate, map_file
+from fog_common.program.heap import recycle
 from fog_common.transfer.blobs import Purpose, Sink
 
 RESERVED_BYTES: Final = 256 << 20
@@ -132,7 +133,7 @@ class _Arrival:
         return self._memory.toreadonly()
 
     def _to_memory(self) -> None:
-        self._memory = rest = allocate(self._size)
+        self._memory = rest = (recycle if self._purpose == "use" else allocate)(self._size)
         if self._purpose != "use":
             self._space.overflow.add(rest.obj)
         if self.file is not None:

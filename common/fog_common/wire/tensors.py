@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 import struct
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
@@ -77,11 +77,14 @@ def pack(entries: Iterable[tuple[str, str, Iterable[int], Buffer]], metadata: di
     return bytearray().join((head, *(entry[3] for entry in views)))
 
 
-def zeros(entries: Iterable[tuple[str, str, Iterable[int]]]) -> bytearray | memoryview:
-    """A blob of tensors (name, dtype, shape) that are to be written in place. ValueError as of pack()."""
+def zeros(entries: Iterable[tuple[str, str, Iterable[int]]], allocator: Callable[[int], memoryview] = allocate) -> bytearray | memoryview:
+    """A blob of tensors (name, dtype, shape) that are to be written in place. ValueError as of pack().
+
+    allocator: gives a large blob its memory, and so its first values.
+    """
     head, sizes = _head(entries, None)
     size = len(head) + sum(sizes)
-    blob = allocate(size) if is_large(size) else bytearray(size)
+    blob = allocator(size) if is_large(size) else bytearray(size)
     blob[: len(head)] = head
     return blob
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import numpy as np
 
+from fog_common.buffers import allocate
 from fog_common.wire import tensors
 
 Array = np.ndarray[Any, Any]
@@ -45,9 +46,12 @@ class Arrays(dict[str, Array]):
         """The encoding in which packed arrays lie."""
 
     @classmethod
-    def packed(cls, forms: Mapping[str, tuple[np.dtype[Any], tuple[int, ...]]]) -> Arrays:
-        """Zeros of these (dtype, shape) that lie in their own encoding, so that sending them takes no copy. Only their maker writes to them."""
-        content = tensors.zeros((name, TYPE_NAMES[dtype], shape) for name, (dtype, shape) in forms.items())
+    def packed(cls, forms: Mapping[str, tuple[np.dtype[Any], tuple[int, ...]]], allocator: Callable[[int], memoryview] = allocate) -> Arrays:
+        """Zeros of these (dtype, shape) that lie in their own encoding, so that sending them takes no copy. Only their maker writes to them.
+
+        allocator: as of `tensors.zeros`.
+        """
+        content = tensors.zeros(((name, TYPE_NAMES[dtype], shape) for name, (dtype, shape) in forms.items()), allocator)
         value = cls.decode(content)
         value.content = content
         return value

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from fog_common.errors import ConfigError, OpError
+from fog_common.program.heap import release_spare
 from fog_common.runtime.machine import Numbers
 from fog_learning.core import arrays
 from fog_learning.core.class_counts import MOST_CLASSES
@@ -272,6 +273,8 @@ def train_round(
     backend.models.load(module, *weights)
     if on_loaded is not None:
         on_loaded()
+    if slope or criterion or (dense := _dense(backend, module)) is None or not dense.recycles:
+        release_spare()
     if criterion is None and not backend.job.train.plain_loss:
         criterion = criterion_of(backend, (source or backend.rows).train(slot).y)
     with torch.inference_mode(criterion is None and _dense(backend, module) is not None):

@@ -13,8 +13,7 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from fog_common.buffers import allocate
-from fog_common.program.heap import MAPPED_BYTES
+from fog_common.program.heap import MAPPED_BYTES, recycle
 
 _MEAN: Final = 1
 _IGNORED: Final = -100
@@ -39,7 +38,7 @@ def _fresh(like: Tensor) -> Tensor:
     """Memory for a gradient. The heap keeps none from MAPPED_BYTES on, and torch would take it page by page in every step."""
     if like.nbytes < MAPPED_BYTES:
         return torch.empty_like(like)
-    return torch.frombuffer(allocate(like.nbytes), dtype=like.dtype).view(like.shape)
+    return torch.frombuffer(recycle(like.nbytes), dtype=like.dtype).view(like.shape)
 
 
 class DenseNetwork:
@@ -48,7 +47,8 @@ class DenseNetwork:
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         detached = [each.detach() for each in parameters]
         self._layers = [(weight, weight.t(), bias) for weight, bias in zip(detached[::2], detached[1::2], strict=True)]
-        self._huge = any(each.is_cpu and each.nbytes >= MAPPED_BYTES for each in detached)
+        self.recycles = any(each.is_cpu and each.nbytes >= MAPPED_BYTES for each in detached)
+        """Whether a gradient lies in a buffer of `recycle`."""
         self._one = detached[0].new_ones(())
         self._kernels = _kernels()
 
@@ -88,7 +88,7 @@ class DenseNetwork:
         gradients: list[Tensor | None] = []
         for weight, _, _ in reversed(self._layers):
             x = inputs.pop()
-            gradients += slope.sum(0), torch.mm(slope.t(), x, out=_fresh(weight)) if self._huge else slope.t().mm(x)
+            gradients += slope.sum(0), torch.mm(slope.t(), x, out=_fresh(weight)) if self.recycles else slope.t().mm(x)
             if inputs:
                 slope = self._kernels.relu_backward(slope.mm(weight), x, 0)
         return gradients[::-1]

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from fog_common.buffers import is_large, note_read
 from fog_common.errors import OpError
-from fog_common.program.heap import return_freed_memory
+from fog_common.program.heap import recycle, return_freed_memory
 from fog_common.wire.inputs import Inputs
 from fog_learning.core.arrays import ARRAY_TYPES, Arrays
 from fog_learning.core.torch_weights import NAMES, Weights, as_arrays, as_weights
@@ -216,7 +216,7 @@ class Models:
         if packed and is_large(sum(tensor.nbytes for name, tensor in state.items() if name not in self.omitted)):
             return_freed_memory()  # of the gradients
             forms = {name: (ARRAY_TYPES[NAMES[tensor.dtype]], tuple(tensor.shape)) for name, tensor in state.items() if name not in self.omitted}
-            weights = as_weights(Arrays.packed(forms))
+            weights = as_weights(Arrays.packed(forms, recycle))
         for name, tensor in state.items():
             if name in weights:
                 weights[name].copy_(tensor)
