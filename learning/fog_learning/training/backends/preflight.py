@@ -17,6 +17,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from fog_common.buffers import is_large
 from fog_common.errors import ConfigError, FogError
+from fog_common.program.heap import release_spare
 from fog_common.sealing.vocabulary import with_words, words_of
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import MOST_COUNTED, ExampleSet
@@ -82,6 +83,7 @@ def step_on_rows(backend: TensorBackend, slot: int) -> str:
         for op in method_of(backend.job).ops:
             if op.trial:
                 function_of(op.trial)(small, slot)
+        release_spare()
         if spec.factory:
             own = backend.models.built().to(backend.device).eval() if own is None else own
             with torch.no_grad():
