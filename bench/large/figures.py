@@ -58,7 +58,10 @@ def run(millions: float, rounds: int, nodes: int = 2, tree: Path = ROOT) -> Tria
     sys.stderr.write(f"{millions:g} M parameters on {nodes} nodes{'' if tree == ROOT else f', at {REFERENCE}'}\n")
     path = os.pathsep.join(str(tree / folder) for folder in ("common", "learning", "agent", "coordinator", "sim", "api", "fogctl"))
     command = [sys.executable, "-P", "-W", "ignore", trial.__file__, str(nodes), json.dumps(job(millions, rounds))]
-    ended = subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, cwd=tempfile.gettempdir(), stdout=subprocess.PIPE, check=False)
+    for _ in range(2):
+        ended = subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, cwd=tempfile.gettempdir(), stdout=subprocess.PIPE, check=False)
+        if ended.returncode != trial.TOO_LATE:
+            break
     if ended.returncode:
         raise FogError("the trial has failed")
     return dict(json.loads(ended.stdout))

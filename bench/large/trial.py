@@ -19,6 +19,8 @@ from pathlib import Path
 from typing import Any, Final
 
 SERVER: Final = "cloud-1"
+TOO_LATE: Final = 75
+"""Exit code of a trial that may be repeated."""
 LIMIT_S: Final = 1800.0
 FOGCTL: Final = """
 import atexit, pkgutil, sys
@@ -52,7 +54,11 @@ def measure(fleet: Any, client: Any, spec: dict[str, Any]) -> dict[str, Any]:
         if saved >= 0 and SERVER not in pids:
             pids |= {node: min(fleet.workers_of(node)) for node in (SERVER, *fleet.agents)}
         elif due and saved >= due[0]:
-            marks.append((saved, totals(pids)))
+            try:
+                marks.append((saved, totals(pids)))
+            except OSError:
+                sys.stderr.write(f"a process has ended before it was measured at round {saved} of {rounds}\n")
+                sys.exit(TOO_LATE)
             del due[0]
         for name, pid in pids.items():
             with suppress(OSError, IndexError):  # it has ended
