@@ -125,7 +125,7 @@ class Server(Machine):
     few: int = 0
     """The last round that had too few updates for the job's rule."""
     late: list[Update | CodedUpdate] = field(default_factory=list)
-    """Late updates that wait to be added to the open or the next round."""
+    """Late updates that wait to be added to the open or the next round. With `late: drop`, only while their round may reopen."""
     ahead: list[Update] = field(default_factory=list)
     """Updates of rounds that a lost server had opened; they count if the same weights are made again."""
     since: float = 0.0
@@ -236,8 +236,7 @@ class Server(Machine):
                 self.tally.batches.ended(int(index))
                 return self._not_added(int(number), int(index), int(slot), why, now)
             case Failed(("mean" | "weights", number)) if number == self.round and not self.tally.mixed and not self._good():
-                self.phase, self.tally.sum = "open", None  # every update of the round was refused
-                return [Cancel(("weights", number)), *self._close_if_ready(now)]
+                return self._reopen(now)
             case Failed(("weights", _), why) if self.custom_strategy:
                 return self.ledger.fail(f"round {self.round}: {why}")
             case Failed((what, *_), why):
@@ -376,7 +375,8 @@ class Server(Machine):
         heard[slot] = True
         if number < self.round or self.phase != "open":
             self.closing.arrived(now, self.round - number)
-            if self.stragglers.late == "accept" and update.weights is not None:
+            may_reopen = self.phase == "averaging" and number == self.round
+            if (self.stragglers.late == "accept" or may_reopen) and update.weights is not None:
                 self.late.append(update)
             return [Measure("updates", 1, "late")]
         self.closing.arrived(now)
@@ -490,6 +490,13 @@ class Server(Machine):
             return self._averaged({"weights": self.weights, **self.moments}, now)
         return self._merging()
 
+    def _reopen(self, now: float) -> list[Command]:
+        """Every update of the closing round was refused, so those that have arrived since are not late after all."""
+        self.phase, self.tally.sum, self.heard[self.round] = "open", None, {}
+        since = [update for update in self.late if update.round == self.round]
+        self.late = [update for update in self.late if update.round != self.round]
+        return [Cancel(("weights", self.round)), *(command for update in since for command in self._hear(update, now)), *self._close_if_ready(now)]
+
     def _is_empty(self) -> bool:
         """Whether the round closes with the weights that it began with."""
         return not self._good() and not self.tally.mixed and self.trainers.in_vain(stuck=False)
@@ -524,6 +531,8 @@ class Server(Machine):
 
     def _closed(self, now: float) -> list[Command]:
         """The new weights are ready: close the round, save, open the next or finish."""
+        if self.stragglers.late != "accept":
+            self.late = []
         self.tally.sum, good = None, self._good()
         self.trainers.note(answer.slots.members[0] for answer in good)
         for answer in good:

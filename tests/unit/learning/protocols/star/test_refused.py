@@ -11,7 +11,7 @@ from fog_common.runtime.machine import Delivered, Failed, Finish, Handle, Joined
 from fog_common.runtime.slots import Slots
 from fog_learning.core.evaluation_sums import pooled
 from fog_learning.core.job_reader import job_from
-from fog_learning.job.sections import JobFile
+from fog_learning.job.sections import JobFile, Stragglers
 from fog_learning.protocols.star.messages import Update
 from fog_learning.protocols.star.server import Server
 from support.fedavg_steps import ADA, BOB, CYD, kinds, opened, update
@@ -32,6 +32,20 @@ def test_the_only_update_that_is_refused_does_not_end_the_job_and_another_one_cl
     assert waiting is not None and waiting.who == ("ada",)
     server.step(Joined(BOB), 3.0)
     assert kinds(server.step(Delivered("bob", update(1)), 4.0)) == ["accumulate", "mean"]
+
+
+@pytest.mark.parametrize("late", ["drop", "accept"])
+@pytest.mark.parametrize("refused", [True, False])
+def test_an_update_that_arrives_while_its_round_closes_counts_if_all_others_are_refused(late, refused) -> None:
+    server = opened(ADA, BOB)
+    server.closing.stragglers = Stragglers(deadline_s=1.0, late=late)
+    assert kinds(server.step(Delivered("ada", update(0)), 5.0)) == ["accumulate", "mean"]
+    assert server.step(Delivered("bob", update(1)), 5.1) == [Measure("updates", 1, "late")]
+    if refused:
+        server.step(Failed(("added", 1, 0, 0), NAN), 5.2)
+        assert kinds(server.step(Failed(("weights", 1), "no update to average"), 5.3)) == ["Cancel", "accumulate", "mean"]
+    closed(server, 1)
+    assert (server.round, len(server.late)) == (2, late == "accept" and not refused)
 
 
 def test_a_node_with_too_many_refused_updates_is_out_visibly_and_no_round_waits_for_it() -> None:
