@@ -12,6 +12,7 @@ from bench.chaos.watch import Closing, Watch, figures
 from blake3 import blake3
 from msgspec.structs import replace
 
+from fog_common.program.durable import write_durably
 from fog_learning.core.job_reader import job_from
 from fog_sim.campaign import chaos
 from fog_sim.campaign.oracles import StarBook, TreeBook, Verdict
@@ -81,7 +82,7 @@ def test_a_copy_of_a_save_is_no_round(tmp_path: Path):
     with Watch(folders) as watch:
         for node, label, content in (("cloud-1", 1, b"one"), ("agent-1", 1, b"one"), ("agent-1", 2, b"two"), ("agent-1", 3, b"")):
             folders[node].mkdir(exist_ok=True)
-            (folders[node] / f"{label}.{'save' if content else 'replica'}").write_bytes(content)
+            write_durably(folders[node] / f"{label}.{'save' if content else 'replica'}", content)
     assert sorted((closing.round, closing.node) for closing in watch.closings) in ([(1, "agent-1"), (2, "agent-1")], [(1, "cloud-1"), (2, "agent-1")])
     assert watch.round == 2
 
