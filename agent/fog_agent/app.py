@@ -1,4 +1,4 @@
-"""`fog-agent run | check | join | install`: the only place of the agent that builds objects. Uses argparse to keep the daemon small."""
+"""`fog-agent run | check | join | install | ledger`: the only place of the agent that builds objects. Uses argparse to keep the daemon small."""
 
 from __future__ import annotations
 
@@ -12,12 +12,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
+import msgspec
+from msgspec.structs import replace
+
 from fog_agent.config import AgentConfig, datasets, read_config, state_dir
 from fog_agent.core import AgentCore
 from fog_agent.daemon import Daemon, Item
 from fog_agent.exchange import AgentExchange
 from fog_agent.identity.renewer import renewable
-from fog_agent.node import contents, probes
+from fog_agent.node import contents, ledgers, probes
 from fog_agent.node.gauges import Gauges
 from fog_agent.node.state import StateDir
 from fog_agent.process.workers import Workers
@@ -44,6 +47,7 @@ def run(config: AgentConfig, doubts: Sequence[str] = (), blank: Sequence[str] = 
         log.warning("%s", text)
     from fog_common.bus.mqtt import MqttBus
 
+    ledgers.check_budgets(config)
     inbox: Inbox[Item] = Inbox()
     stop_on_signals(inbox.put)  # before any process starts that a signal would leave behind
     state = StateDir(state_dir(config))
@@ -116,6 +120,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
             config, blank = read_config(arguments.config)
             return check(config, as_json=arguments.json, questions=list(blank.values()))
+        if arguments.command == "ledger":
+            return _ledger(arguments)
         if arguments.command == "join":
             return _join(arguments)
         from fog_agent.install import install
@@ -123,6 +129,19 @@ def main(argv: Sequence[str] | None = None) -> int:
         return install(arguments.config, prefix=arguments.prefix, start=not arguments.no_start, show=arguments.print)
     except Exception as error:
         return guard.failed(error, given, "fog-agent", "fog-agent")
+
+
+def _ledger(arguments: argparse.Namespace) -> int:
+    from fog_common.program.units import ETC
+
+    config = read_config(arguments.config)[0]
+    if not config.state_dir and arguments.config.resolve() == Path("/") / ETC / "agent.yaml":
+        config = replace(config, state_dir="/var/lib/foglearn-agent")  # the unit's StateDirectory
+    ledgers.create(config, arguments.create)
+    states = ledgers.LedgerWatch(config, state_dir(config)).states()
+    lines = [f"privacy ledgers in {state_dir(config) / 'ledgers'}:", *([f"  {state.text}" for state in states] or ["  none"])]
+    print(msgspec.json.encode({"ledgers": states}).decode() if arguments.json else "\n".join(lines))  # noqa: T201
+    return 2 if any(state.problem for state in states) else 0
 
 
 def _join(arguments: argparse.Namespace) -> int:
@@ -156,12 +175,13 @@ def _parser() -> argparse.ArgumentParser:
         prog="fog-agent", description="The agent of a node. It announces the node to the coordinator, and runs and supervises a worker for each job."
     )
     parser.add_argument("--version", action="version", version=f"fog-agent {version()}", help="Show the version and exit.")
-    commands: Any = parser.add_subparsers(dest="command", required=True, metavar="run | check | join | install")
+    commands: Any = parser.add_subparsers(dest="command", required=True, metavar="run | check | join | install | ledger")
     described = {
         "run": "Run the agent in the foreground until SIGTERM.",
         "check": "Check the configuration, the state folder, the data sets, torch, the sensors and access to the broker.",
         "join": "Join a fleet with a line from `fogctl enroll`: create this node's key, get its certificate, and write the configuration.",
         "install": "Install the systemd unit, the configuration and its keys, then enable and start the service.",
+        "ledger": "Show how much privacy each data set has spent, or begin the ledger that a budget needs.",
     }
     for name, text in described.items():
         command = commands.add_parser(name, help=text, description=text)
@@ -185,7 +205,11 @@ def _parser() -> argparse.ArgumentParser:
                 "--config", required=True, type=Path, metavar="FILE", help="The agent's configuration file; see `fogctl docs agent`."
             )
         command.add_argument("--debug", action="store_true", help="Show a traceback for errors.")
-        if name == "check":
+        if name == "ledger":
+            command.add_argument(
+                "--create", action="append", default=[], metavar="DATA", help="Begin an empty ledger for this data set, unless it has one."
+            )
+        if name in ("check", "ledger"):
             command.add_argument("--json", action="store_true", help="Print the result as JSON on standard output.")
         if name in ("join", "install"):
             command.add_argument("--prefix", type=Path, default=Path("/"), help="Write the files below this root directory (default: /).")

@@ -19,6 +19,7 @@ from fog_agent.identity.renewer import renewed
 from fog_agent.node import probes
 from fog_agent.node.contents import opened
 from fog_agent.node.gauges import Gauges
+from fog_agent.node.ledgers import check_budgets
 from fog_agent.node.providers import providers_text
 from fog_agent.node.state import StateDir
 from fog_common.bus.base import BusEvent, Connected, Disconnected
@@ -136,6 +137,7 @@ def _policy(config: AgentConfig, gauges: Gauges) -> str:
         raise ConfigError(
             "policy.day.joules: the energy of this node is unknown, so the limit would never be reached; set energy.idle_w, or remove the limit"
         )
+    check_budgets(config)
     return config.policy.text
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING, Final
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from fog_agent.assignments import Assignments, Stored, takes_requests
@@ -44,6 +44,7 @@ from fog_common.wire.messages import (
     WorkerState,
 )
 from fog_common.wire.parts import dropping, smallest
+from fog_common.wire.privacy import LedgerState
 from fog_common.wire.serving import Release
 from fog_common.wire.table_delta import expanded
 from fog_common.wire.text import printable
@@ -116,6 +117,8 @@ class AgentCore:
         self._effects: list[Effect] = []
         random = Random(seed)
         self._herald = Herald(node, nonce, profile.site, limits.heartbeat_s, random, self._effects)
+        self.ledgers: tuple[LedgerState, ...] = ()
+        """As the shell has last read them."""
         self._withhold = limits.policy.withhold
         self._probe = LinkProbe(limits.probe_bytes, limits.chunk_bytes, self._effects)
         self._supervisor = Supervisor(limits, dict(incarnations or {}), random, self._effects, self._herald.changed, node, submitted or {})
@@ -310,6 +313,10 @@ class AgentCore:
         """The data sets of this node were opened."""
         if "class_counts" in self._withhold:
             contents = tuple(replace(each, counts={}) for each in contents)
+        private = Contents("", problem="it has a privacy budget, so only `fog-agent check` on the node shows what it holds", open=True)
+        contents = tuple(
+            replace(private, name=each.name) if each.name in self._supervisor.limits.policy.privacy_budgets else each for each in contents
+        )
         self.profile = replace(self.profile, contents=contents)
         if self.connected:
             self._herald.announce_by(now + COALESCE_S)
@@ -445,7 +452,7 @@ class AgentCore:
         limits = self._supervisor.limits
         if limits.sealed_only and not query.ask.certificate:
             return "this node sends statistics only sealed, which needs `identity:` in fogctl.yaml"
-        return limits.policy.stats_refusal(query.user) or self._supervisor.warden.spent()
+        return limits.policy.stats_refusal(query.user, query.ask.data) or self._supervisor.warden.spent()
 
     def _sound(self, job: DesiredJob) -> bool:
         """Whether the agent can act on it; the other jobs of the message go on."""
@@ -491,5 +498,6 @@ class AgentCore:
             energy_j=dict(self.sample.energy_j),
             site=self.profile.site,
             held=self._assignments.held({*self.slots, *(state.job for state in last)}),
+            ledgers=self.ledgers or UNSET,
         )
         self._effects.append(Speak(heartbeat))

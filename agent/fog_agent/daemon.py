@@ -20,6 +20,7 @@ from fog_agent.node.assignment_files import AssignmentFiles
 from fog_agent.node.contents import Opened
 from fog_agent.node.data_stats import measure_later
 from fog_agent.node.gauges import Gauges
+from fog_agent.node.ledgers import LedgerWatch
 from fog_agent.node.logfile import LogFile
 from fog_agent.node.state import StateDir
 from fog_agent.node.unsealing import Unsealed, unseal_later
@@ -63,6 +64,7 @@ class Daemon:
         self._config, self._core, self._exchange, self._inbox, self._bus = config, core, exchange, inbox, bus
         self._state, self._workers, self._gauges, self._profile, self._clock = state, workers, gauges, profile, clock
         self._assignments = AssignmentFiles(state.folder, config.fleet, config.node)
+        self._ledgers = LedgerWatch(config, state.folder)
         self._left = False
         self._sample_at = self._sampled_at = 0.0
         self._pulse = Pulse()
@@ -166,6 +168,7 @@ class Daemon:
             if measures:
                 self._measure(now, resident)
             self._core.on_memory(resident, now)
+            self._core.ledgers = self._ledgers.states()
             self._core.on_warning("disk", self._state.trouble(), now)
             often = 1.0 if resident and limited else self._config.heartbeat_s
             self._sample_at = now + (min(often, self._gauges.period_s) if measures else often)

@@ -9,6 +9,8 @@
       activations_to: {nodes: [cloud-1]}     # who may get activations of its inference requests, if not those of rows_to
       datasets: {gait: {rows_to: {}}}        # the same for one data set
       withhold: [class_counts, rating]       # figures about its rows that do not leave the node
+      secure_aggregation: true               # it trains only in such jobs
+      privacy_budgets: {gait: {epsilon: 8}}  # what all jobs together may spend of a data set
       day: {bytes: 2e9, hours: 8}
       modules: {keys: [ssh-ed25519 AAAA…]}   # whose shipped code may run here
 
@@ -34,6 +36,7 @@ from fog_common.wire.messages import DesiredJob
 from fog_common.wire.modules import pinned_modules
 from fog_common.wire.projects import STRATEGY_BARRED, job_projects
 from fog_common.wire.text import printable
+from fog_learning.job.privacy import PrivacyBudget
 
 Pattern = Annotated[str, Meta(pattern=r"^[a-z0-9*-]{1,32}\Z", description="a job name, in which * matches any characters")]
 Most = Annotated[float, Meta(gt=0, le=1e18)]
@@ -79,17 +82,25 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     modules: ModuleTrust = ModuleTrust()
     """The shipped code (projects and modules) that may run here. Nothing is trusted by default. Trusted code runs with all the rights of the
     worker."""
+    secure_aggregation: bool = False
+    """If `true`, the node trains only in jobs with `privacy.secure_aggregation`."""
+    privacy_budgets: dict[str, PrivacyBudget] = {}  # noqa: RUF012 - msgspec copies it
+    """Maps the name of a data set to the ε that all jobs together may spend of it, as in `{gait: {epsilon: 8}}`. The node then uses this data set
+    only to train with `privacy.dp` per row, reports no statistics of it, and runs no Learner without `privacy.dp`. `fog-agent ledger --create`
+    begins the ledger that a budget needs."""
 
     def refusal(self, node: str, desired: DesiredJob) -> str:
         """The first reason for which the job may not run on this node as it is placed now; '' if it may."""
         if why := self._name_refusal(desired.user, desired.job, _section(desired.spec, "method").get("name")):
             return why
-        if why := self._module_refusal(node, desired) or self._chain_refusal(node, desired):
+        if why := self._module_refusal(node, desired) or self._chain_refusal(node, desired) or self._privacy_refusal(node, desired):
             return why
         return self._row_refusal(node, desired) if self.rows != RowPolicies() and _section(desired.spec, "privacy").get("share_samples") else ""
 
-    def stats_refusal(self, user: str) -> str:
+    def stats_refusal(self, user: str, data: str = "") -> str:
         """Why the user gets no statistics of the node's data sets; '' if it does. The query counts as a job whose name and method are `stats`."""
+        if data in self.privacy_budgets:
+            return f"data set {data} has a privacy budget, and statistics would get no noise ({HEADS})"
         return f"this node withholds data_stats ({HEADS})" if "data_stats" in self.withhold else self._name_refusal(user, "stats", "stats")
 
     def _name_refusal(self, user: str, job: str, method: object) -> str:
@@ -112,6 +123,36 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
                 return f"{STRATEGY_BARRED}: {why}" if section == "strategy" else why
         needed = (modules[group] for group in groups_on(desired.placement.tasks, node) if group in modules)
         return next((why for module in needed if (why := self.modules.refusal(module, verify=False))), "")
+
+    def _privacy_refusal(self, node: str, desired: DesiredJob) -> str:
+        """The worker compares the job with what is left of a budget, once it knows the number of rows."""
+        spec, tasks = desired.spec, [peer for peer in desired.placement.tasks if peer.node == node]
+        privacy, data, model = (_section(spec, name) for name in ("privacy", "data", "model"))
+        trains = "registry" not in model and any(peer.slot >= 0 for peer in tasks)
+        if self.secure_aggregation and trains and privacy.get("secure_aggregation", False) is False:
+            return f"this node trains only with secure aggregation; add `privacy: {{secure_aggregation: true}}` to the job ({HEADS})"
+        if not self.privacy_budgets or desired.deployment is not None:
+            return ""
+        views = [_section(holder, "views") for holder in (data, _section(spec, "method"))]
+        named = [
+            data.get("name", "digits"),
+            _section(data, "public").get("name"),
+            *(_section(each, name).get("data") for each in views for name in each),
+        ]
+        runs_code = "learner" in spec or _section(model, "card").get("learner")
+        if (name := next((name for name in self.privacy_budgets if runs_code or name in named), None)) is None:
+            return ""
+        evaluation, remedy = _section(spec, "evaluation"), ""
+        evaluates = any(peer.role == "rater" or (peer.task == desired.placement.root and evaluation.get("by", "root") == "root") for peer in tasks)
+        if "registry" in model:
+            remedy = "an export measures rows without noise, so choose another node"
+        elif not (dp := _section(privacy, "dp")) or dp.get("unit", "row") != "row":
+            remedy = "train with `privacy: {dp: {epsilon: …}}`, per row"
+        elif not (runs_code or data.get("local")):
+            remedy = "set data.local: true, because a partition lets one row move others"
+        elif evaluates and evaluation.get("where", "central") == "central":
+            remedy = "an evaluation has no noise, so place it on another node, or set `evaluation: {where: none}`"
+        return remedy and f"data set {name} has a privacy budget ({HEADS}); {remedy}"
 
     def _chain_refusal(self, node: str, desired: DesiredJob) -> str:
         """Why requests may not take the way that the coordinator has chosen for them. It knows the policy, and chooses no such way."""
@@ -158,6 +199,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         said += [*_circles(self), *(f"{text} for {name}" for name, own in self.datasets.items() for text in _circles(own))]
         said += [f"{value:g} {name} a day" for name in DayLimits.__struct_fields__ if (value := getattr(self.day, name)) is not None]
         said += [f"withholds {_list(self.withhold)}"] if self.withhold else []
+        said += ["trains only with secure aggregation"] * self.secure_aggregation
+        said += [f"a budget of ε {budget.epsilon:g} for {name}" for name, budget in self.privacy_budgets.items()]
         keys, digests = len(self.modules.keys), len(self.modules.digests)
         trusted = [f"modules of {keys} key(s) and {digests} digest(s)"] if keys or digests else []
         return "; ".join([*(said or ["all jobs of the coordinator"]), *trusted])

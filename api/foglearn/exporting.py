@@ -58,7 +58,10 @@ def export_job(client: Client, version: ModelVersion, precision: Precision, choo
         "nodes": {"count": 1},
     }
     nodes = list(card.scales) or _training_nodes(client, version)
-    if version.data_keys:
+    if card.privacy and card.privacy.data and not data_named:  # whatever an export measures on those rows would get no noise
+        if precision != "float32":
+            raise ConfigError(f"{version.ref} protects the rows of {version.data}, so {precision} needs public ones: --set data.name=NAME")
+    elif version.data_keys:
         file |= {"data": dict(version.data_keys), "seed": version.seed}
         file["method"]["views"] = file["data"].pop("views", {})
     elif version.data or data_named:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from functools import partial
+from random import Random
 from typing import Any, Final
 
 from fog_agent.worker.hosting import grouped
@@ -41,9 +42,11 @@ from fog_common.runtime.ref_traversal import map_refs, refs_in
 from fog_common.runtime.refs import BlobTable, Refs
 from fog_common.runtime.task_log import MemoryLog
 from fog_common.wire.text import listed
-from fog_learning.core.backend import Backend
+from fog_learning.core.backend import Backend, OpRunner
 from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile
+from fog_learning.privacy.ledger import MemoryLedgers
+from fog_learning.privacy.secrets import NodeSecrets
 
 OP_S: Final = 0.001
 """Seconds that every op is said to have taken, so that no run depends on this machine's speed."""
@@ -67,6 +70,14 @@ class DirectTasks:
         self.machines = {peer.task: self._method.build(job, plan, peer) for peer in peers}
         self.refs = Refs(backend, BlobTable(), "local")
         self.logs: dict[str, MemoryLog] = defaultdict(MemoryLog)
+        self._guards: dict[str, OpRunner] = {}
+        if job.privacy.protects:
+            from fog_learning.privacy.guard import PrivacyGuard
+
+            slots = sum(peer.slot >= 0 for peer in peers)
+            for peer in peers:
+                secrets = NodeSecrets(job.name, Random(f"{job.seed}/{peer.node}/{peer.incarnation}").randbytes)
+                self._guards[peer.task] = PrivacyGuard(job, backend, slots, secrets, self.logs.__getitem__, MemoryLedgers())
         self.closed: dict[int, RoundRecord] = {}
         started = Started(tuple(peers))
         self._queue: deque[tuple[str, Event | Run]] = deque((peer.task, started) for peer in peers)
@@ -100,7 +111,7 @@ class DirectTasks:
                 inputs["log"] = self.logs[task]
             if argued := isinstance(run, RunOn) and run.argument is not None:
                 inputs["argument"] = run.argument
-            outputs, numbers = self._backend.run(run.op, task, inputs, grouped(run.numbers, self._peers[task]))
+            outputs, numbers = self._guards.get(task, self._backend).run(run.op, task, inputs, grouped(run.numbers, self._peers[task]))
             made: dict[str, Ref] = {}
             for name in {**run.into, **outputs}:
                 if not (argued and name == "result"):

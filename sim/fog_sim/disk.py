@@ -11,6 +11,7 @@ from fog_common.runtime.checkpoints import Record
 from fog_common.runtime.task_log import MemoryLog
 from fog_common.wire.held import JobEnd
 from fog_common.wire.messages import DesiredJob
+from fog_learning.privacy.ledger import MemoryLedgers
 
 
 class SimDisk:
@@ -25,6 +26,7 @@ class SimDisk:
         self.records: dict[str, list[tuple[Record, bool]]] = {}
         self.logs: dict[str, dict[str, MemoryLog]] = {}
         """By job and task."""
+        self.ledgers = MemoryLedgers()
         self.files = MemoryFiles()
         self.models: dict[str, bytes] = {}
         """Job -> the file of the model that stays here."""

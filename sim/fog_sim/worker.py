@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import lru_cache, partial
+from random import Random
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -28,7 +29,7 @@ from fog_common.runtime.requests import Respond
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire.messages import DesiredJob, Profile, WorkerState
 from fog_coordinator.placement.simple import data_task
-from fog_learning.core.backend import Backend
+from fog_learning.core.backend import Backend, OpRunner
 from fog_learning.core.op_table import GRANT
 from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
@@ -149,6 +150,7 @@ class SimWorker:
         self._runs = False
         """The process has started and reads its assignments."""
         self._shared: SharedBackend | None = None
+        self._guard: OpRunner | None = None
         self._ops: deque[Compute] = deque()
         self._busy = [False, False]
         """By Compute.aside."""
@@ -271,9 +273,19 @@ class SimWorker:
         if shared.problems:
             self.core.on_refused(now, tuple(shared.problems))
             return
+        if home.world.station and home.world.station.air and shared.job.privacy.protects:
+            self.core.on_refused(now, ("cell.air: updates that add up in the air cannot be masked or accounted; remove the job's section `privacy`",))
+            return
         if home.world.station and home.world.station.air and home.port.terminal is None and hosting.slots_of(desired, home.name)[0]:
             self.core.on_refused(now, (OUTSIDE,))
             return
+        if shared.job.privacy.protects:
+            from fog_learning.privacy.guard import PrivacyGuard
+
+            secrets = self.core.secrets(Random(f"{shared.job.seed}/{home.name}/{self.incarnation}").randbytes, aes=True)
+            self._guard = PrivacyGuard(
+                shared.job, shared.backend, desired.placement.slots, secrets, partial(home.disk.log, self.job), home.disk.ledgers
+            )
         disk = home.disk.view(self.job)
         self.core.on_prepared(now, Prepared(shared.job, shared.backend, disk=disk, shelf=disk.load(), speed=home.speed()))
         if self.core.host is not None and desired.placement.slots > STORY_SLOTS:
@@ -302,7 +314,9 @@ class SimWorker:
             if compute.op == KEEP:
                 outputs, numbers = keep(host, shared.job, shared.backend, self.core.desired, compute, home.disk.models.__setitem__)
             else:
-                outputs, numbers = hosting.run(host, shared.job, analog or shared.backend, compute, home.disk.files, partial(home.disk.log, self.job))
+                outputs, numbers = hosting.run(
+                    host, shared.job, self._guard or analog or shared.backend, compute, home.disk.files, partial(home.disk.log, self.job)
+                )
         except OpError as error:
             why = str(error)
             home.later(seconds, self, lambda: self._op_failed(compute, why))

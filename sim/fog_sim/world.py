@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, TextIO
 
 import msgspec
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from fog_agent.supervisor import AgentLimits
 from fog_common.errors import ConfigError, TimedOut
@@ -127,7 +127,9 @@ class Simulation:
     def _add(self, name: str, profile: Profile, model: NodeModel, port: Port) -> None:
         if (keys := self._keys(name, "node")) is not None:
             profile = msgspec.structs.replace(profile, certificate=keys.certificate, aes=profile.tier != "thing")
-        self.nodes[name] = SimNode(self, name, profile, model, port, seed=self.seed, limits=self._limits, chunk_bytes=self._chunk_bytes)
+        self.nodes[name] = SimNode(
+            self, name, replace(profile, privacy="simulated"), model, port, seed=self.seed, limits=self._limits, chunk_bytes=self._chunk_bytes
+        )
         self.nodes[name].keys = keys
 
     def _keys(self, name: str, kind: HolderKind) -> Keys | None:

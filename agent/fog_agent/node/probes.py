@@ -50,6 +50,7 @@ def profile(
         memory_free_bytes=free,
         disk_free_bytes=disk_free_bytes(folder) or 0,
         sd_card=on_sd_card(config, folder, root),
+        privacy="real",
         arch=platform.machine(),
         python=platform.python_version(),
         version=version(),

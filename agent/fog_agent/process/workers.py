@@ -155,6 +155,7 @@ class Workers:
             memory_bytes=config.memory_mb * 1_000_000 or memory_bytes()[0],
             sd_card=on_sd_card(config, self._folder),
             rows=config.policy.rows,
+            privacy_budgets=config.policy.privacy_budgets,
             withhold=config.policy.withhold,
             backend=config.backend,
             duty=config.duty,

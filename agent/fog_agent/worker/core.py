@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from fog_agent.worker import hosting
@@ -43,8 +43,10 @@ from fog_common.wire import topics
 from fog_common.wire.messages import DesiredJob, WorkerState
 from fog_common.wire.parts import smallest
 from fog_common.wire.planes import Planes
+from fog_common.wire.privacy import EPSILON_SPENT
 from fog_learning.core.op_table import Op
 from fog_learning.core.registry import method_of
+from fog_learning.privacy.secrets import NodeSecrets
 
 if TYPE_CHECKING:
     from fog_agent.devices.door import DeviceDoor
@@ -116,6 +118,7 @@ class WorkerCore:
         """See WorkerState.advanced."""
         self._worked: dict[str, int] = {}
         """Task -> round in which its first op ended."""
+        self._epsilon_spent: float | UnsetType = UNSET
         self._faults = 0
         """Errors of this program that ended neither the job nor the process."""
         self._saving = CheckpointQueue()
@@ -149,6 +152,12 @@ class WorkerCore:
         lonely = (f"no connection to the broker: {self._unreached}",) if self._unreached and self.phase == "connecting" else ()
         between = self.host.problems if self.host is not None else ()
         return (*self._table_trust.problems, *self._refusals, *disk, *lonely, *((deaf,) if self._denied else ()), *between)
+
+    def secrets(self, random: Callable[[int], bytes], aes: bool) -> NodeSecrets:
+        """Return what the ops of a private job get from this node. aes: of its processor; a sealed job knows those of all its nodes."""
+        assert self.desired is not None
+        job, grant = self.desired, self.desired.grant
+        return NodeSecrets(f"{job.job}@{job.submitted_at:.3f}", random, self._table_trust.keys, aes if grant is None else grant.cipher == "aes-gcm")
 
     # -- in: the agent ---------------------------------------------------------------------
 
@@ -217,6 +226,8 @@ class WorkerCore:
             number = self._hosted.rounds().get(compute.task, 0)
             if self._worked.setdefault(compute.task, number) != number:
                 self._advanced = self._urgent = True
+        if EPSILON_SPENT in numbers and compute.op == "train":
+            self._epsilon_spent, self._urgent = numbers[EPSILON_SPENT], True
         row = self._rows.get(compute.op)
         self.figures.ran(compute, row, seconds, numbers)
         self._hosted.on_ran(now, compute, outputs, hosting.disclosed_numbers(numbers, row, self.setup), seconds)
@@ -420,5 +431,6 @@ class WorkerCore:
             frozen=prepared.frozen if prepared else UNSET,
             advanced=self._advanced or (host is not None and host.offering.settled),
             challenge=self._table_trust.challenge,
+            epsilon_spent=self._epsilon_spent,
         )
         self._effects.append(State(state, urgent))

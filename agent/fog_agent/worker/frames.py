@@ -11,6 +11,7 @@ from fog_common.energy.model import EnergyConfig, PowerModel
 from fog_common.identity.config import IdentityConfig
 from fog_common.wire.consent import RowPolicies, Statistic
 from fog_common.wire.messages import DesiredJob, WorkerState
+from fog_learning.job.privacy import PrivacyBudget
 
 
 class WorkerSetup(Struct, frozen=True, tag="setup"):
@@ -54,6 +55,7 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     providers: tuple[str, ...] | None = None
     """Execution providers for serving; None: all that the runtime has."""
     sd_card: bool = False
+    privacy_budgets: dict[str, PrivacyBudget] = {}
 
 
 class Assign(Struct, frozen=True, tag="assign"):

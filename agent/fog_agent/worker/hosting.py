@@ -70,6 +70,7 @@ def _program(
     *,
     compressed: bool,
     every_s: float,
+    replicate_first: bool,
 ) -> Program:
     """One for all hosts of a simulated fleet."""
     machines = {role.name: role.machine for role in roles}
@@ -88,6 +89,7 @@ def _program(
         gathering,
         saves_calls,
         every_s=every_s,
+        replicate_first=replicate_first,
     )
 
 
@@ -105,6 +107,7 @@ def program_of(job: JobFile, withhold: tuple[Statistic, ...] = ()) -> Program:
         CHECKPOINT_FORMAT if reshaped else FORMAT,
         compressed=job.compression is not None,
         every_s=job.checkpoint_every_s,
+        replicate_first=job.privacy.final_rounds,
     )
 
 

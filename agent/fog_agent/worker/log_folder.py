@@ -57,6 +57,11 @@ class LogFolder:
                 if number < first:
                     self._folder().retire(_name(number))
 
+    def erase(self, first: int) -> None:
+        self.trim(first)
+        with suppress(OSError):
+            self._folder().drop_spares()
+
     def _numbers(self) -> list[int]:
         return sorted(int(match[1]) for name in self._folder().names() if (match := _ENTRY.fullmatch(name)))
 

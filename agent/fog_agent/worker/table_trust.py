@@ -93,6 +93,11 @@ class TableTrust:
             self._opened = table.inputs, opened_inputs(keys.primitives, keys.unwrap(grant.vocabulary_key or b"", KEY_WRAPPING), table.inputs)
         self._keys = keys
 
+    @property
+    def keys(self) -> Keys | None:
+        """The node's, in a sealed job."""
+        return self._keys
+
     def opened(self, table: DesiredJob) -> DesiredJob:
         """A table that was believed, with its vocabulary in the clear."""
         return replace(table, inputs=self._opened[1]) if table.inputs is not None and table.inputs == self._opened[0] else table

@@ -67,6 +67,7 @@ from fog_learning.serving.inference.messages import InferReply, InferRequest
 
 if TYPE_CHECKING:
     from fog_agent.http.frontend import HttpFrontend
+    from fog_learning.privacy.guard import PrivacyGuard
 
 
 def measured_speed(setup: WorkerSetup, backend: Backend, folder: Path) -> dict[str, float]:
@@ -127,6 +128,7 @@ class Worker:
         self._disk: CheckpointThread | None = None
         self._space: SpillFolder | None = None
         self._http: HttpFrontend | None = None
+        self._guard: PrivacyGuard | None = None
         self._ended = threading.Event()
 
     # -- life ------------------------------------------------------------------------------
@@ -307,6 +309,15 @@ class Worker:
         backend = first_backend(setup, job, desired)
         if problems := hosting.preflight(job, backend, {peer.role for peer in desired.placement.tasks if peer.node == setup.node}):
             return problems
+        if job.privacy.protects:
+            from fog_common.sealing.processor import has_aes
+            from fog_learning.privacy.guard import PrivacyGuard
+            from fog_learning.privacy.ledger import LedgerFolder
+
+            (own, slots), secrets = hosting.slots_of(desired, setup.node), self.core.secrets(os.urandom, has_aes())
+            self._guard = PrivacyGuard(job, backend, slots, secrets, self._store.log, LedgerFolder(Path(setup.state_dir)), setup.privacy_budgets)
+            if problems := self._guard.preflight(own.values()):
+                return problems
         self._space = SpillFolder(
             self._store.folder, self._spare_memory, spares_disk=setup.sd_card or job.checkpoint_every_s > 0, overflow_bytes=setup.memory_bytes // 2
         )
@@ -391,7 +402,9 @@ class Worker:
             if compute.op == KEEP:
                 outputs, numbers = keep(host, prepared.job, prepared.backend, self.core.desired, compute, partial(write_model, self._setup))
             else:
-                outputs, numbers = hosting.run(host, prepared.job, prepared.backend, compute, self._files, self._store.log, on_begun=self._on_begun)
+                outputs, numbers = hosting.run(
+                    host, prepared.job, self._guard or prepared.backend, compute, self._files, self._store.log, on_begun=self._on_begun
+                )
         except OpError as error:
             log.exception("op failed op=%s task=%s", compute.op, compute.task)
             return OpFailed(compute, str(error))

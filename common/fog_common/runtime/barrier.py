@@ -8,6 +8,8 @@ The steps of one Save, in order:
 4. the copy is on the buddy's disk (`acked`; at once if no copy is kept): for the root, `root_saved` rises to the label;
 5. every letter carries `root_saved`: spools drop messages that it covers, rounds up to it are history, the job's result may leave.
 
+With `Program.replicate_first`, held commands leave in step 4 instead.
+
 With `Program.every_s`, a Save of the root that comes too early is deferred: it stays in memory and holds nothing back. The newest one takes these
 steps when its time has come, or when the root finishes, moves or is stopped. After a crash the root goes back further, as it does from a replica.
 """
@@ -54,7 +56,7 @@ class Barrier:
                         command = self._outbound.keep(task, command)  # noqa: PLW2901
                     if isinstance(command, Finish) and task.deferred is not None:
                         self.flush(now)
-                    waits = task.saves_begun > task.saves_done
+                    waits = task.saves_begun > task.saves_done or (not isinstance(command, Finish) and self._hosted.awaits_replica(task.peer.task))
                     if waits or isinstance(command, Finish):  # later an error would not be that of this step
                         refuse_transient(refs_in(command), task.peer.task)
                     if waits:
@@ -177,14 +179,23 @@ class Barrier:
         if task is not None and record in task.saving:
             task.saving.remove(record)
             task.saves_done += 1
-            held, task.held = task.held, []
-            for number, command in held:
-                if number <= task.saves_done:
-                    self._outbound.perform(now, task, command)
-                else:
-                    task.held.append((number, command))
+            if not self._hosted.program.replicate_first:
+                self._release(now, task)
             self.replicate(now, record)
         self._hosted.change(urgent=False)
+
+    def _release(self, now: float, task: OpenTask) -> None:
+        held, task.held = task.held, []
+        for number, command in held:
+            if number <= task.saves_done:
+                self._outbound.perform(now, task, command)
+            else:
+                task.held.append((number, command))
+
+    def _release_replicated(self, now: float) -> None:
+        for task in list(self._hosted.tasks.values()) if self._hosted.program.replicate_first else ():
+            if task.held and not self._hosted.awaits_replica(task.peer.task):
+                self._release(now, task)
 
     # -- the copy --------------------------------------------------------------------------
 
@@ -193,6 +204,7 @@ class Barrier:
         hosted = self._hosted
         if not hosted.copies.offer(now, hosted.table, record, anew) and record.task == hosted.table.root:
             self._announce(now, record.label)
+        self._release_replicated(now)
 
     def acked(self, now: float, key: Any, node: str) -> None:
         """A letter of this host has arrived at `node`; a copy is on the node's disk."""
@@ -209,6 +221,7 @@ class Barrier:
         for record in hosted.copies.send_waiting(now, hosted.table):
             if record.task == hosted.table.root:
                 self._announce(now, record.label)
+        self._release_replicated(now)
 
     def refused(self, now: float, key: Any, node: str, reason: str) -> None:
         """The host of `node` will never take the letter with this key."""

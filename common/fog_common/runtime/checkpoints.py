@@ -46,6 +46,8 @@ class Program(Struct, frozen=True):
     """Room for the replicas of one other node, on a node whose memory takes models for which the usual room is too small."""
     every_s: float = 0.0
     """Least time between two checkpoints of the root that are written."""
+    replicate_first: bool = False
+    """Messages behind a checkpoint wait for its replica too, so that no task falls back behind what it has sent (ADR 66)."""
 
     def may_send(self, sender: str, role: str) -> bool:
         return self.talks_to is None or role in self.talks_to.get(sender, ())

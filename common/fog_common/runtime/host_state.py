@@ -355,6 +355,12 @@ class HostState:
 
     # -- for debugging ---------------------------------------------------------------------
 
+    def awaits_replica(self, name: str) -> bool:
+        """Whether the task's messages wait for the replica of its checkpoint. The coordinator replaces a holder that does not take it."""
+        if not self.program.replicate_first or not (holder := self.table.buddy(name)):
+            return False
+        return self.copies.unconfirmed(name) or holder in self.copies.refusers(name)
+
     def validate(self) -> list[str]:
         """Invariants of the shared state that do not hold, one line each."""
         wrong = []
@@ -366,7 +372,7 @@ class HostState:
                 wrong.append(f"{name}: runs here, the table has it elsewhere")
             if len(task.saving) != saving:
                 wrong.append(f"{name}: {len(task.saving)} labels on their way to the disk, {saving} Saves not done")
-            if task.held and min(number for number, _ in task.held) <= task.saves_done:
+            if task.held and min(number for number, _ in task.held) <= task.saves_done and not self.awaits_replica(name):
                 wrong.append(f"{name}: a message is held back by a Save that is done")
             if [number for number, _ in task.held] != sorted(number for number, _ in task.held):
                 wrong.append(f"{name}: held messages are out of order")

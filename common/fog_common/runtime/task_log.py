@@ -25,6 +25,10 @@ class TaskLog(Protocol):
         """Drop the entries below `first`."""
         ...
 
+    def erase(self, first: int) -> None:
+        """As `trim`, for entries with secrets: their files are not kept for reuse."""
+        ...
+
 
 class MemoryLog:
     """A TaskLog in memory. full: whether it refuses entries now."""
@@ -49,3 +53,6 @@ class MemoryLog:
 
     def trim(self, first: int) -> None:
         self._entries = {number: content for number, content in self._entries.items() if number >= first}
+
+    def erase(self, first: int) -> None:
+        self.trim(first)

@@ -102,6 +102,14 @@ METRICS: Final = (
         "Time from sending a message until the receiver acknowledges it with all its tensors, by the sender's clock.",
     ),
     Metric("fog_round_duration_seconds", "histogram", "Time between the ends of two consecutive rounds, over all jobs."),
+    # -- data sets with a privacy ledger ----------------------------------------------------
+    Metric(
+        "fog_data_epsilon_spent",
+        "gauge",
+        "The ε that all jobs together have spent of a node's data set. `unit` is `row` or `node`.",
+        (*_NODE, "data", "unit"),
+    ),
+    Metric("fog_data_epsilon_budget", "gauge", "The limit on that ε in the node's policy.", (*_NODE, "data", "unit")),
     # -- nodes: at most 20 series each, and one more once they have written checkpoints ----
     Metric("fog_node_up", "gauge", "1 while the node sends heartbeats, and 0 once it has left or missed three of them.", _NODE),
     Metric("fog_node_stopped", "gauge", "1 while the node is offline because its agent was shut down cleanly. Otherwise absent.", _NODE),
@@ -170,6 +178,8 @@ METRICS: Final = (
         "Unix time at which the job last completed a round or changed its state, by the coordinator's clock.",
         ("job",),
     ),
+    Metric("fog_job_epsilon_spent", "gauge", "With differential privacy, the largest ε that the job has spent on any node.", ("job",)),
+    Metric("fog_job_epsilon_limit", "gauge", "The job's `privacy.dp.epsilon`.", ("job",)),
     Metric("fog_job_loss", "gauge", "Training loss of the last round.", ("job",)),
     Metric(
         "fog_job_accuracy",

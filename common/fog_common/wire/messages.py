@@ -7,7 +7,7 @@ What tasks say to each other travels in frames (fog_common.transfer.frames); the
 from __future__ import annotations
 
 import re
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
@@ -28,6 +28,7 @@ from fog_common.wire.held import MOST_ENDS, HeldJob, JobEnd, Pause
 from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_common.wire.logs import LogPiece, LogQuery
 from fog_common.wire.planes import Planes
+from fog_common.wire.privacy import LedgerStates
 from fog_common.wire.proofs import RequestProof, SealedParcel
 from fog_common.wire.serving import Deployment, FileState, ServingState, StoredFile
 from fog_common.wire.types import (
@@ -89,6 +90,8 @@ class Profile(NodeFacts, frozen=True):
     """What the agent finds wrong with its node, each as a sentence with the remedy. They are shown to people, and decide nothing."""
     sd_card: bool = False
     """Its state is on flash memory that wears out."""
+    privacy: Literal["real", "simulated"] | UnsetType = UNSET
+    """Where its secrets come from. UNSET: the agent is too old for secure aggregation and differential privacy."""
 
 
 class Presence(Struct, frozen=True, tag="Presence"):
@@ -202,6 +205,8 @@ class WorkerState(Struct, frozen=True):
     """Random; the worker of a sealed job takes its first key only from a grant that repeats it, and so is not older than the worker."""
     frozen: Word | UnsetType = UNSET
     """Digest of the frozen base that the worker can leave out of the job's weights; see Inputs.frozen."""
+    epsilon_spent: Amount | UnsetType = UNSET
+    """By this job on this node, under differential privacy."""
 
 
 class Heartbeat(Struct, frozen=True, tag="Heartbeat"):
@@ -223,6 +228,7 @@ class Heartbeat(Struct, frozen=True, tag="Heartbeat"):
     """Unix time by the node's wall clock. It is only shown, and decides nothing."""
     held: Annotated[tuple[HeldJob, ...], Meta(max_length=FEW)] = ()
     """Tables on the node's disk whose jobs are not among `workers`."""
+    ledgers: LedgerStates | UnsetType = UNSET
 
 
 class Goodbye(Struct, frozen=True, tag="Goodbye"):

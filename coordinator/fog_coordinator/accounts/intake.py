@@ -69,6 +69,7 @@ class Intake:
         paying = [entry.job for entry in (*placed, *paused, *ended)]
         node.reading = share_energy(now, paying, beat, node.reading, now - heard)
         node.energy_j = dict(beat.energy_j)
+        node.ledgers = beat.ledgers or ()
         if counting not in ("", node.totals.process):
             fleet_state.out.write(node.row())
         for entry in placed:
@@ -202,6 +203,8 @@ class Intake:
     def _count(self, now: float, entry: Entry, node: str, worker: WorkerState) -> None:
         """Take over a worker's sums, if they are possible."""
         entry.reported, counters = True, flat(worker)
+        if worker.epsilon_spent:
+            entry.job.epsilon_spent = max(entry.job.epsilon_spent or 0.0, worker.epsilon_spent)
         if possible(now, entry, node, worker, counters):
             entry.job.metering.update(node, worker)
             entry.tally.update(now, node, worker.incarnation, counters)

@@ -37,6 +37,7 @@ from fog_common.telemetry.metrics import (
 from fog_common.telemetry.requests import add_requests
 from fog_common.wire.api.states import ENDED, JOB_STATES, NODE_STATES
 from fog_common.wire.messages import TaskState, WorkerState
+from fog_coordinator.accounts.privacy import job_privacy
 from fog_coordinator.api import plans, status
 from fog_coordinator.api.headline import headline, last_number
 from fog_coordinator.api.sources import sources
@@ -93,6 +94,8 @@ def _request_joules(entry: Entry) -> dict[tuple[str, str], float]:
 
 MISSED: Final = 3
 """Reports after which a node's measurements are no longer shown."""
+MOST_LEDGERS: Final = 16
+"""Of one node, that get series."""
 MEASURED: Final = tuple(metric for metric in METRICS if metric.measured)
 
 
@@ -155,6 +158,10 @@ class Exporter:
                 _add(carbon, self._carbon[node.node])
             if node.node in fresh:
                 add_node(samples, *labels, node.measured, node.kept)
+                for key, ledger in list({(each.data[:64], each.unit): each for each in node.ledgers if not each.problem}.items())[:MOST_LEDGERS]:
+                    for metric, value in (("fog_data_epsilon_spent", ledger.epsilon_spent), ("fog_data_epsilon_budget", ledger.budget)):
+                        if value is not None:
+                            samples.setdefault(metric, []).append(((*labels, *key), value))
         samples["fog_site_carbon_grams_total"] = [((site,), grams) for site, grams in sorted(carbon.items())]
 
     # -- jobs ------------------------------------------------------------------------------
@@ -213,6 +220,9 @@ class Exporter:
             role, source, use = key.split("/")
             if source in SOURCES:
                 add("fog_job_energy_joules_total", joules, role, source, use)
+        if privacy := job_privacy(core.book[job.id]):
+            add("fog_job_epsilon_spent", privacy.epsilon_spent)
+            add("fog_job_epsilon_limit", privacy.epsilon)
         for budget in status.uses(core, job, now):
             add("fog_job_budget_used_ratio", budget.ratio if budget.used is not None else None, budget.budget)
         if job.state not in ENDED:

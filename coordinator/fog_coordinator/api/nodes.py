@@ -81,6 +81,7 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
         gauges=node.gauges,
         counters=node.counters,
         energy_j=node.energy_j,
+        ledgers=node.ledgers,
         rights=node.record.allowed if node.record is not None else None,
         certificate_ends_at=node.holder.expires_at if node.holder is not None else None,
     )

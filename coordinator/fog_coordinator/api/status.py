@@ -19,6 +19,7 @@ from fog_common.wire.messages import WorkerState
 from fog_common.wire.planes import SAVED, SENT_AS
 from fog_coordinator.accounts import budgets
 from fog_coordinator.accounts.idle import idle_lines
+from fog_coordinator.accounts.privacy import job_privacy
 from fog_coordinator.api import plans
 from fog_coordinator.api.headline import absent_metrics, figures
 from fog_coordinator.api.nodes import ago
@@ -38,6 +39,7 @@ from fog_coordinator.state.seats import Seat
 from fog_coordinator.state.troubles import mistakes
 from fog_learning.core.class_counts import class_totals, confusion, consistent, counts_of, in_one_form
 from fog_learning.core.evaluation_sums import credible
+from fog_learning.core.job_checks.privacy import few_nodes_warning
 from fog_learning.core.job_checks.unused_keys import warnings_of_tasks
 from fog_learning.core.job_metrics import COUNTED_ROUND
 from fog_learning.core.source_contributions import without_parts
@@ -116,6 +118,7 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         view=job.view,
         user=job.user,
         sealed=job.sealed,
+        privacy=job_privacy(entry),
         wall_s=job.age_s(job.ended_at if job.ended_at is not None else now),
         refused=job.refused,
         problems=(*job.problems, *idle_lines(entry), *absent_metrics(entry), *_keys_without_effect(core, job), *_troubles(core, job)),
@@ -161,7 +164,10 @@ def _byte_parts(core: Core, job: Job) -> ByteParts:
 
 def _keys_without_effect(core: Core, job: Job) -> list[str]:
     try:
-        return warnings_of_tasks(core.book[job.id].file, {seat.role for seat in job.seats}) if job.started_at is not None else []
+        if job.started_at is None:
+            return []
+        file = core.book[job.id].file
+        return [*warnings_of_tasks(file, {seat.role for seat in job.seats}), *map(": ".join, few_nodes_warning(file, len(job.roster)).items())]
     except ConfigError:
         return []
 

@@ -14,6 +14,7 @@ from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.lifecycle.frozen import agree_on_base
 from fog_coordinator.lifecycle.pausing import go_on
 from fog_coordinator.lifecycle.preflight import deserted, missing, preflight
+from fog_coordinator.lifecycle.privacy import privacy_problems
 from fog_coordinator.lifecycle.replan import replan
 from fog_coordinator.lifecycle.vocabulary import encoded_inputs, note_layout
 from fog_coordinator.moves.moves import place_root_elsewhere
@@ -90,6 +91,8 @@ class Settling:
         if job.serves or job.under_way:
             (begin_service if job.serves else go_on)(now, job, fleet_state)
             return True
+        if entry.file.privacy.protects and (problems := privacy_problems(job, entry.file, fleet_state.registry)):
+            return self._refuse(now, entry, problems)
         pending, problems = preflight(job, self._fleet_state.registry)
         if problems and (text := place_root_elsewhere(job, fleet_state.registry, occupied(fleet_state.book.jobs, fleet_state.rules, but=job.id))):
             fleet_state.raise_view(now, job, text)

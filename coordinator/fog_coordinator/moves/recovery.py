@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import Struct, convert
 
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import NOTHING, Rules
 from fog_coordinator.state.seats import Seat
+from fog_learning.job.privacy import Privacy
 
 
 class Recovery(Struct, frozen=True):
@@ -23,12 +24,17 @@ class Recovery(Struct, frozen=True):
 
 
 def holders(job: Job, task: str, registry: Registry, but: str = "") -> dict[str, int]:
-    """Online nodes with a copy of the task's Saves -> newest label."""
+    """Online nodes with a copy of the task's Saves -> newest label. A root whose rounds are final waits for the newest copy."""
     newest_labels = {}
     for name, labels in sorted(job.saves.get(task, {}).items()):
         node = registry.get(name)
         if labels and name != but and node is not None and node.online:
             newest_labels[name] = labels[-1]
+    if newest_labels and convert(job.spec.get("privacy") or {}, Privacy).final_rounds:
+        best = max(labels[-1] for name, labels in job.saves[task].items() if labels and name != but)
+        if newest_labels.get(holder := job.buddies.get(task, "")) == best:  # a label is saved twice, and an earlier holder may have the first
+            return {holder: best}
+        return {name: label for name, label in newest_labels.items() if label == best or task != job.root}
     return newest_labels
 
 

@@ -7,7 +7,7 @@ from functools import cached_property
 from typing import Annotated, Any
 
 import msgspec
-from msgspec import Meta, Struct, field
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.ids import Id
 from fog_common.runtime.faults import OpFault
@@ -236,6 +236,10 @@ class Job(Struct, dict=True):
     """Its frames are sealed, from its submit to its end."""
     adopted_round: Whole = 0
     """Round after which it was paused, by the table from which it was taken over; 0 once its root has reported a round."""
+    epsilon_spent: Amount | UnsetType = UNSET
+    """The most that a node has reported."""
+    simulated: bool | UnsetType = UNSET
+    """It is private, and has run on simulated nodes."""
 
     def heed(self, file: JobFile, method: Method) -> None:
         """Note which rows of others its nodes will see, which tasks need no torch, and which model it takes."""

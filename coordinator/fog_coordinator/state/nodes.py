@@ -21,6 +21,7 @@ from fog_common.wire.api.states import ONLINE, UNKNOWN
 from fog_common.wire.api.trust import NodeRecord, Right
 from fog_common.wire.messages import Profile, WorkerState
 from fog_common.wire.parts import dropping
+from fog_common.wire.privacy import LedgerStates
 from fog_common.wire.text import printable
 from fog_common.wire.types import FEW, Amount, Finite
 from fog_common.wire.versions import mismatch
@@ -123,6 +124,7 @@ class Node(Struct):
     """Reading of the last heartbeat (see fog_coordinator.accounts.energy)."""
     totals: Totals = field(default_factory=Totals)
     """Sums of the counters of all its successive agents."""
+    ledgers: LedgerStates = ()
 
     @property
     def online(self) -> bool:

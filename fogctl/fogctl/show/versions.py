@@ -86,6 +86,7 @@ def _column_facts(signature: Signature) -> Iterator[tuple[str, str]]:
 def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
     from fog_learning.models import model_name
 
+    yield "privacy", card.privacy.text if card.privacy else ""
     if card.learner is not UNSET:
         yield "learner", str(card.learner.get("import") or card.learner.get("flower") or "")
         shared = card.inputs.shared if card.inputs is not None else UNSET

@@ -172,6 +172,7 @@ def summary(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
     helping = sum(server.state == "helping" for server in status.serving.nodes) if status.serving is not None else 0
     rows += [("nodes", f"{status.nodes}, and {helping} helping" if helping else str(status.nodes)), ("wall time", duration(status.wall_s))]
     rows += [("messages", "sealed")] if status.sealed else []
+    rows += [("privacy", status.privacy.text)] if status.privacy else []
     rows += [("module", status.module.title)] if status.module else []
     rows += [("model in the registry", status.version)] if status.version else []
     rows += [("note", status.heads_with_data)] if status.heads_with_data else []

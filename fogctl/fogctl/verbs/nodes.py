@@ -152,6 +152,8 @@ def node_lines(body: NodeDetails) -> list[str]:
     if body.datasets:
         known = {each.name: each.text for each in body.profile.contents}
         lines += ["  data sets, as they were when the agent started:", *(f"    {known.get(name, name)}" for name in body.datasets)]
+    if body.ledgers:
+        lines += ["  privacy ledgers:", *(f"    {ledger.text}" for ledger in body.ledgers)]
     for worker in body.workers:
         tasks = ", ".join(worker.tasks)
         lines.append(f"  job {worker.job}: {worker.phase}, {tasks or 'no tasks'}, memory {size(worker.gauges.get('rss_bytes'))}")

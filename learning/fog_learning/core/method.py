@@ -301,6 +301,8 @@ class Method(Struct, frozen=True):
     """Its root makes each model by ops with `Op.strategy`, so a job may bring a `strategy`."""
     refuses: Mapping[Feature, str] = {}
     """Feature -> why the method cannot have it, as the rest of a sentence that begins with "method NAME"."""
+    secure: bool = False
+    """Its trainers mask their updates. A method that supports `privacy.secure_aggregation` has such a variant."""
 
     @property
     def reads_data(self) -> bool:
@@ -328,7 +330,7 @@ class Method(Struct, frozen=True):
         for each in self.headline:
             for figure in evaluated_by(job) if each == RATING else [each]:
                 figures.setdefault(figure.name, figure)
-        return tuple(figures.values())
+        return tuple(figure for figure in figures.values() if not (job.privacy.dp and (figure.name == LOSS.name or figure.name.startswith(TRAIN))))
 
     def light_roles(self, job: JobFile) -> list[str]:
         """Roles whose tasks need no torch in this job. Of a user's own module they know only what the file of `model.weights` says."""

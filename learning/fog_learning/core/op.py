@@ -133,3 +133,5 @@ class Op(Struct, frozen=True, kw_only=True):
     not those of the model; '' for all others."""
     strategy: bool = False
     """In a job with the section `strategy`, its input `strategy` is the user's Strategy. Only the root may run it then, and not aside."""
+    secrets: bool = False
+    """Its input `secrets` is the node's NodeSecrets."""

@@ -59,6 +59,8 @@ class Columns:
     """The job's `model.input_shape`, to which images are resized."""
     reading: Literal["whole", "lazy", "headers"] = field(default="whole", kw_only=True)
     """With `lazy`, the x of images and large arrays may be LazyRows. With `headers` it is not even checked, and only tells its shape."""
+    holds_out: bool = field(default=True, kw_only=True)
+    """False: files without a test part get an empty one."""
 
 
 @dataclass(frozen=True, slots=True)

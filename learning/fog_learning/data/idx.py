@@ -73,7 +73,7 @@ def load_idx(name: str, place: Path, columns: Columns) -> Dataset | None:
     of_set = files[name.lower()] if len(files) > 1 else next(iter(files.values()))
     transposed = "emnist" in name.lower() or "emnist" in of_set["train", "images"].name.lower()
     parts = [_part(of_set, part, transposed, columns) for part in ("train", "test") if (part, "images") in of_set]
-    return assembled(name, place, parts[0], parts[1] if len(parts) > 1 else None)
+    return assembled(name, place, parts[0], parts[1] if len(parts) > 1 else None, holds_out=columns.holds_out)
 
 
 def _sets(place: Path) -> dict[str, dict[tuple[str, str], Path]]:

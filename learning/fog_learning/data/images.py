@@ -45,7 +45,9 @@ def load_folders(name: str, place: Path, columns: Columns) -> Dataset | None:
         pixels = reader.rows([rows[file] for file in images])
         parts.append(LabelledRows(root, pixels, values_of(root, labels) if columns.numbers else labels, ids=ids, no_ids=no_ids))
     notes = (*reader.notes, *_left_out(place, every))
-    return replace(assembled(name, place, parts[0], parts[1] if len(parts) > 1 else None, notes=notes), image=reader.image)
+    return replace(
+        assembled(name, place, parts[0], parts[1] if len(parts) > 1 else None, notes=notes, holds_out=columns.holds_out), image=reader.image
+    )
 
 
 def asked_images(place: Path, columns: Columns, colour: bool) -> tuple[LabelledRows, tuple[str, ...], tuple[str, ...]]:

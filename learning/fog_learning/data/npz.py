@@ -40,7 +40,7 @@ def load_npz(name: str, place: Path, columns: Columns) -> Dataset | None:
     elif (test := _part(files[1], "test", columns) or _part(files[1], "", columns)) is None:
         needed = f"the arrays x and {columns.label or 'y'}" if columns.labelled else "the array x"
         raise DataError(f"{files[1]} needs {needed}; it has {', '.join(_names(files[1])[:8]) or 'none'}")
-    return assembled(name, place, train, test)
+    return assembled(name, place, train, test, holds_out=columns.holds_out)
 
 
 def asked_arrays(file: Path, columns: Columns) -> tuple[LabelledRows, tuple[str, ...]]:

@@ -104,7 +104,14 @@ class LabelledRows:
 
 
 def assembled(
-    name: str, place: Path, train: LabelledRows, test: LabelledRows | None, *, features: tuple[str, ...] = (), notes: tuple[str, ...] = ()
+    name: str,
+    place: Path,
+    train: LabelledRows,
+    test: LabelledRows | None,
+    *,
+    features: tuple[str, ...] = (),
+    notes: tuple[str, ...] = (),
+    holds_out: bool = True,
 ) -> Dataset:
     """The data set of these parts. Without a test part, whole groups are held out if the rows have any (windows of one person overlap), otherwise a fifth
     of each class, chosen by the ids if the rows have any, so that nodes with the same examples hold the same ones out."""
@@ -118,7 +125,7 @@ def assembled(
         outputs = labels[0].shape[1] if labels[0].ndim == 2 else 1
     train_x, train_y, groups, ids, test_ids = train.x, labels[0], train.groups, train.ids, None if test is None else test.ids
     if test is None:
-        rows, held = _split(name, train_y, groups, ids)
+        rows, held = _split(name, train_y, groups, ids) if holds_out else stratified_split(no_labels(len(train_y)), 0.0, "split")
         train_x, test_x = divided(train_x, rows, held)
         train_y, test_y, groups = train_y[rows], train_y[held], None if groups is None else groups[rows]
         ids, test_ids = (None, None) if ids is None else (ids[rows], ids[held])

@@ -122,7 +122,7 @@ def load_csv(name: str, place: Path, columns: Columns) -> Dataset | None:
         kinds = tuple((column.name, column.kind) for column in train.columns or map(InputColumn, choice.features))
         test, read = _part(source, other, replace(columns, kinds=kinds), train)
         notes += read
-    return assembled(name, place, train, test, features=tuple(choice.features), notes=tuple(notes))
+    return assembled(name, place, train, test, features=tuple(choice.features), notes=tuple(notes), holds_out=columns.holds_out)
 
 
 def _with_header(files: Sequence[Path], columns: Columns) -> tuple[TableFiles, tuple[str, ...]]:

@@ -16,7 +16,6 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
 from fog_common.ids import Id
-from fog_common.wire.consent import Sharing
 from fog_common.wire.inputs import ColumnKind
 from fog_common.wire.types import FEW
 from fog_learning.job.aggregation import Aggregation, Rule
@@ -25,6 +24,7 @@ from fog_learning.job.images import ImageSection
 from fog_learning.job.learner import LearnerSection
 from fog_learning.job.objectives import DEFAULT_OBJECTIVE, OBJECTIVES, Prices
 from fog_learning.job.participation import Participation
+from fog_learning.job.privacy import Privacy as Privacy  # noqa: PLC0414
 from fog_learning.job.schedule import Kind, Schedule
 from fog_learning.job.strategy import StrategySection
 from fog_learning.job.table_format import TableFormat
@@ -468,19 +468,6 @@ class Placing(Where, frozen=True, forbid_unknown_fields=True):
         return self.roles.get(role, Where() if rates else self)
 
 
-class Privacy(Struct, frozen=True, forbid_unknown_fields=True):
-    """Consent of the job's owner."""
-
-    share_samples: Sharing = False
-    """The nodes to which raw samples may be sent. `true` or `fleet` allows all nodes, `false` or `none` allows none, `site` allows those at the same
-    site as the samples' owner, and a list allows the named nodes. Methods that send samples, such as `centralized`, need this consent. The policies
-    of both nodes must allow the transfer as well."""
-
-    def __post_init__(self) -> None:
-        if self.share_samples in ("fleet", "none"):
-            msgspec.structs.force_setattr(self, "share_samples", self.share_samples == "fleet")
-
-
 class Budgets(Struct, frozen=True, forbid_unknown_fields=True):
     """Limits of the job. At 80 % of a limit the job warns, at 100 % it ends with its present model. None: no limit."""
 
@@ -554,7 +541,7 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     resources: Resources = Resources()
     """The memory and threads of each of the job's workers."""
     privacy: Privacy = Privacy()
-    """What the job may do with the nodes' raw data."""
+    """What the job may reveal of the nodes' data."""
     placement: Placing | None = None
     """Where tasks that hold no data run, such as the server and cluster heads, and how `method.cut: auto` chooses the cut. With this section, they go
     where a training step costs least, judged by the measured speeds of nodes and links. Without it, they go to the best nodes in the cloud. `fogctl
@@ -578,8 +565,9 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def averaging(self) -> Aggregation:
-        """The section `aggregation`, whichever way it is written."""
-        return self.aggregation if isinstance(self.aggregation, Aggregation) else Aggregation(self.aggregation)
+        """The section `aggregation`, whichever way it is written. With differential privacy per node, the mean clips each update."""
+        section = self.aggregation if isinstance(self.aggregation, Aggregation) else Aggregation(self.aggregation)
+        return replace(section, rule="clipped", clip=dp.clip) if (dp := self.privacy.per_node) else section
 
     @property
     def held_out(self) -> int:

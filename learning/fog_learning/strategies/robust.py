@@ -114,7 +114,7 @@ def clipped_shares(weights: base.Arrays, updates: Updates, clip: float) -> Array
 def combine(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """weights: one model of add0, add1 … (`updates` of them, with n0, n1 … examples), trained from `like`; those that do not fit it are left out.
 
-    rule, byzantine, clip: as in the job's section `aggregation`, 0 for None; without: as in `vet`.
+    rule, byzantine, clip: as in the job's section `aggregation`, 0 for None; without: as in `vet`. An input `rule`, a Strategy, replaces them.
     Gives bytes, and median = 1 if too few updates came for the rule. OpError without an update that fits.
     """
     like = inputs["like"].only(blocks_of(numbers.get("without")), inside=False)
@@ -129,7 +129,7 @@ def combine(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: A
         "multi_krum": MultiKrum(f),
         "clipped": ClippedMean(float(numbers.get("clip", 0))),
     }
-    weights = Arrays(rules[rule].aggregate(like, Updates(each, buffers=backend.untrained), {}))
+    weights = Arrays(inputs.get("rule", rules[rule]).aggregate(like, Updates(each, buffers=backend.untrained), {}))
     return {"weights": on_grid(weights)}, {"bytes": float(weights.size_bytes), "median": float(tolerated(rule, f, len(each)) is None)}
 
 

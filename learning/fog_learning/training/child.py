@@ -18,6 +18,7 @@ import sys
 import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -102,13 +103,20 @@ class Learners(Code):
         round_ = Round(request["round"], setup["rounds"], config, groups["state"], seed=seed, trial=trial, extras=groups.get("extras", {}))
         began = time.perf_counter()
         with _at_most(request["trial_s"]):
-            answer = self._call("train", lambda: learner.train(groups["weights"], round_), seed)
+            train = partial(_with_our_loop(learner).train_privately, request["mechanism"]) if request.get("mechanism") else learner.train
+            answer = self._call("train", lambda: train(groups["weights"], round_), seed)
             weights, metrics = _pair("train", answer, "(weights, metrics)")
             values = {"numbers": _numbers("train", metrics), "seconds": (time.perf_counter() - began) / _fraction(round_.fraction)}
             arrays = {"weights": as_arrays("train", weights), "state": as_arrays("train", round_.state, "round.state")}
             arrays["extras"] = as_arrays("train", round_.extras, "round.extras")
             return values | ({"examples": self._examples(learner)} if setup["flower"] else {}), arrays
         return {"seconds": time.perf_counter() - began}, {}
+
+    def privacy(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
+        """Return the data sets that the Learner has asked for, and with `per_row` the schedule of its DP-SGD."""
+        learner = self._learner(request)
+        schedule = self._call("privacy.dp", _with_our_loop(learner).poisson_schedule) if request["per_row"] else (1.0, 1)
+        return {"schedule": schedule, "data": sorted(learner.context.asked)}, {}
 
     def evaluate(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
         learner, began = self._learner(request), time.perf_counter()
@@ -166,6 +174,15 @@ def build_learner(factory: Callable[..., Any], context: Context, arguments: Mapp
         name = getattr(factory, "__name__", "learner.import")
         raise Mistake(f"{name} gave a {type(learner).__name__}; it must be a subclass of foglearn.Learner, or return one")
     vars(learner).setdefault("context", context)
+    return learner
+
+
+def _with_our_loop(learner: Any) -> Any:
+    if not getattr(learner, "uses_our_loop", False):
+        raise Mistake(
+            f"privacy.dp: this {type(learner).__name__} runs its own training loop, which the node cannot make private; use "
+            "TorchLearner(loss=…, optimizer=…) without a training function, a job with `model:`, or unit: node"
+        )
     return learner
 
 

@@ -46,6 +46,8 @@ class Context:
     """The paths of weights by name, from `weights` in the agent's configuration and from the job's `learner.weights`."""
     data_folder: str = ""
     """The value of `$FOGLEARN_DATA` on this node."""
+    asked: set[str] = field(default_factory=set, compare=False, repr=False)
+    """The names that `data` was called with. Under `privacy.dp` the node charges the ledgers of these data sets."""
 
     def data(self, name: str) -> Path:
         """Find a data set on this node: in the agent's `datasets:`, else in $FOGLEARN_DATA/NAME.
@@ -57,6 +59,7 @@ class Context:
             ConfigError: The node has no such data set, or it consists of subfolders for other slots only.
         """
         place = self._find("data set", name, "datasets", self.datasets, (name,))
+        self.asked.add(name)
         parts = ("central", "slot-0") if self.central else (f"slot-{self.slot}",)
         if own := next((place / part for part in parts if (place / part).is_dir()), None):
             return own

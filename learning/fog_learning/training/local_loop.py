@@ -263,11 +263,12 @@ def train_round(
     slope: Slope | None = None,
     on_loaded: Callable[[], None] | None = None,
     packed: bool = False,
+    sampled: bool = False,
 ) -> tuple[Weights, float]:
     """Train on the slot's batches of these steps with a new optimiser, and return the weights and the mean loss.
 
     weights: as in Models.load. lr, rounds: as of `rates_of`. source: as of `steps_of`. criterion: as of `slope_of`. packed: as of Models.weights_of.
-    on_loaded: is called once `weights` is needed no more. The others: as of `descend`.
+    on_loaded: is called once `weights` is needed no more. sampled: the slope draws its own batches. The others: as of `descend`.
     """
     module = backend.models.training()
     backend.models.load(module, *weights)
@@ -277,8 +278,11 @@ def train_round(
         release_spare()
     if criterion is None and not backend.job.train.plain_loss:
         criterion = criterion_of(backend, (source or backend.rows).train(slot).y)
-    with torch.inference_mode(criterion is None and _dense(backend, module) is not None):
-        batches, rates = seeded(backend, slot, steps, source), rates_of(backend, steps, lr, rounds)
+    with torch.inference_mode(criterion is None and not sampled and _dense(backend, module) is not None):
+        batches, rates = (
+            repeat((torch.empty(0), torch.empty(0)), len(steps)) if sampled else seeded(backend, slot, steps, source),
+            rates_of(backend, steps, lr, rounds),
+        )
         loss = descend(backend, module, batches, rates, None, prox_mu, correction, slope=slope or slope_of(backend, module, criterion=criterion))
     return backend.models.weights_of(module, packed), loss
 

@@ -38,7 +38,7 @@ def train(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
     the outputs. without: the outputs' `weights` lacks these blocks, they are in `own`; inputs: what `weights` lacks comes from `own`.
     gain: the way from `weights` is multiplied by it, and `norm` is its Euclidean length before that.
     shared: rows of others, on which the node trains as on its own. correction: added to every gradient. tracking = 1: `weights` holds, beside the model, `z/NAME` = (before - after) / (steps lr). Gives the slot's number of training rows, and the mean loss of the batches.
-    slope: in place of the gradients of the job's loss. consume: see `fog_learning.core.op.CONSUME`.
+    slope: in place of the gradients of the job's loss. mechanism: train with DP-SGD. consume: see `fog_learning.core.op.CONSUME`.
     """
     slot, source = backend.slot_of(task, numbers), SharedRows(backend, inputs["shared"]) if "shared" in inputs else None
     steps = steps_of(backend, slot, int(numbers.get("round", 1)), int(numbers["steps"]), source)
@@ -46,6 +46,10 @@ def train(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
         steps = range(int(numbers["first_step"]), int(numbers["first_step"]) + int(numbers["steps"]))
     layers, without = blocks_of(numbers.get("layers")), blocks_of(numbers.get("without"))
     lr, prox_mu, start = float(numbers.get("lr", backend.job.train.lr)), float(numbers.get("prox_mu", 0.0)), (inputs.get("own"), inputs["weights"])
+    if (mechanism := inputs.get("mechanism")) is not None:
+        from fog_learning.training.private_loop import private_slope
+
+        slope = private_slope(backend, slot, mechanism)
     tracks = bool(int(numbers.get("tracking", 0)))
     free = inputs["weights"].clear if CONSUME in numbers and not (tracks or "gain" in numbers) else None
     weights, loss = train_round(
@@ -58,6 +62,7 @@ def train(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
         correction=inputs.get("correction"),
         source=source,
         slope=slope,
+        sampled=mechanism is not None,
         on_loaded=free,
         packed=not (tracks or layers or without),
     )

@@ -16,6 +16,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 
+from fog_learning.training import torch_loop
 from fog_learning.training.learner import Arrays, Context, Learner, Round
 
 TRIAL_BATCHES: Final = 2
@@ -27,6 +28,7 @@ class TorchLearner(Learner):
     """Train a torch module with your own functions, and share its trainable parameters and running statistics.
 
     Pass `train` and `evaluate`, or write a subclass with `train_model` and `evaluate_model`. The module stays on the device that you put it on.
+    With `loss` in place of `train`, a round is one epoch of our loop, which is what `privacy.dp` needs.
 
     Args:
         context: What the job passed to your factory.
@@ -36,6 +38,8 @@ class TorchLearner(Learner):
         test_loader: The held-out batches, or such a function.
         train: Trains for one round, called as `train(model, loader, optimizer, scheduler)` without the arguments that were not given here.
             It returns the loss, a dict of metrics or None.
+        loss: In place of `train`: called as `loss(model(inputs), targets)` on each batch `(inputs, targets)`, and returns their mean loss. It
+            needs `optimizer`. The scheduler then takes one step in each round.
         evaluate: Called as `evaluate(model, loader)` in evaluation mode without gradients. It returns a dict of metrics.
         optimizer: An optimiser of the module's parameters.
         scheduler: Its learning rate scheduler, which your function steps.
@@ -59,6 +63,7 @@ class TorchLearner(Learner):
         test_loader: Any = None,
         *,
         train: Callable[..., Any] | None = None,
+        loss: Callable[[Any, Any], Any] | None = None,
         evaluate: Callable[[Any, Any], Mapping[str, Any]] | None = None,
         optimizer: Any = None,
         scheduler: Any = None,
@@ -72,7 +77,10 @@ class TorchLearner(Learner):
         super().__init__(context)
         self.model, self.optimizer, self.scheduler = model, optimizer, scheduler
         self._train_loader, self._test_loader = train_loader, test_loader
-        self._train, self._evaluate = train, evaluate
+        if loss is not None and (train is not None or optimizer is None):
+            raise ValueError("loss= replaces train=, and needs optimizer=")
+        self._train, self._evaluate, self.__loss = train, evaluate, loss
+        self.__mechanism: Sequence[Any] | None = None
         self._keep_state, self._example_input = keep_state, example_input
         for name, value in (("classes", classes), ("features", features)):
             if value is not None:  # a subclass may have its own
@@ -103,6 +111,8 @@ class TorchLearner(Learner):
 
     def train_model(self, loader: Any, round: Round) -> Any:
         """Train `self.model` for one round on `loader`, and return the loss, a dict of metrics or None."""
+        if self.__loss is not None:
+            return torch_loop.epoch(self.model, loader, self.__loss, self.optimizer, self.scheduler, self.__mechanism)
         if self._train is None:
             raise NotImplementedError(f"{type(self).__name__} cannot train: pass train=FUNCTION, or write the method train_model")
         return self._train(self.model, loader, *(each for each in (self.optimizer, self.scheduler) if each is not None))
@@ -193,6 +203,26 @@ class TorchLearner(Learner):
         if isinstance(batch, Mapping):
             return {name: value for name, value in batch.items() if name not in ("label", "labels")}
         return batch[0] if isinstance(batch, tuple | list) else batch
+
+    # -- privacy.dp ------------------------------------------------------------------------
+
+    @property
+    def uses_our_loop(self) -> bool:
+        """Whether it was given `loss`, and overrides neither `train` nor `train_model`."""
+        own = (getattr(getattr(self, name), "__func__", None) is not getattr(TorchLearner, name) for name in ("train", "train_model"))
+        return self.__loss is not None and not any(own)
+
+    def poisson_schedule(self) -> tuple[float, int]:
+        """Return the probability with which DP-SGD takes a row into a batch, and its steps in a round. The node calls this."""
+        return torch_loop.poisson_schedule(self.model.train(), self.train_loader)
+
+    def train_privately(self, mechanism: Sequence[Any], weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
+        """Train with DP-SGD. The node calls this in place of `train`, once its ledger has the entry."""
+        self.__mechanism = mechanism
+        try:
+            return self.train(weights, round)
+        finally:
+            self.__mechanism = None
 
     # -- moving tensors --------------------------------------------------------------------
 

@@ -24,6 +24,7 @@ Ops are exact numbers (fog_sim.campaign.oracles), so that what is counted can be
 - agents that learn to act draw the same transitions by the same ids, and learn of each round once (fog_sim.campaign.teams);
 - a cut or centralised model takes each step once, and the nodes evaluate the weights of the right round (fog_sim.campaign.cut);
 - a Learner's state has each round at most once and every training that counted, its metrics reach the history, and only its roles run it;
+- secure aggregation keeps its four crash rules, and a privacy ledger has every training (fog_sim.campaign.private);
 - the states of the hosts and of the coordinator break none of their invariants, looked at every second.
 
 Scenarios take turns: a star that drops late updates, one with a quorum that takes them and with a second cloud node, trees over sites with
@@ -72,6 +73,7 @@ from fog_sim.campaign.moving_rows import CodedRowBook, RowBook
 from fog_sim.campaign.oracles import JointBook, RingBook, StarBook, TreeBook, Verdict
 from fog_sim.campaign.paused import LostPause
 from fog_sim.campaign.personal import PersonalBook, PersonalBufferBook
+from fog_sim.campaign.private import PrivacyBook
 from fog_sim.campaign.sampled import unlike_the_draw
 from fog_sim.campaign.shared import SharedBook
 from fog_sim.campaign.sites import SiteBook
@@ -334,6 +336,30 @@ LARGE_MODELS: Final = (
     *(replace(each, name=f"large-{each.name}", large=True) for each in (STAR, SAMPLED, UPWARDS)),
     *(replace(each, name=f"seldom-{each.name}", job={**each.job, "checkpoint": {"every_s": 20}}, large=True) for each in (STAR, UPWARDS, BUFFERED)),
 )
+MASKED: Final = {"privacy": {"secure_aggregation": True}}
+BRISK = Fleet(link=replace(SLOW.link, latency_s=0.1), node=NodeModel(op_overhead_s=0.25), cloud=NodeModel(op_overhead_s=0.1), spread=0.3)
+SECURE_STAR = Scenario("secure-star", JOB | MASKED, (*uniform(4), CLOUD_2), BRISK, PrivacyBook)
+SECURE_TREE = replace(UPWARDS, name="secure-tree", job=TREE | MASKED | FEDERATED, book=PrivacyBook)
+HURRIED: Final = {"stragglers": {"quorum": 0.6}, "method": FEDOPT["method"], "compression": {"down": {"quantize": 8}}, **FEDERATED}
+SECURE: Final = (
+    SECURE_STAR,
+    replace(SECURE_STAR, name="secure-quorum", job=SECURE_STAR.job | HURRIED, nodes=(*uniform(7), CLOUD_2), slots=7),
+    SECURE_TREE,
+    replace(
+        SECURE_TREE,
+        name="secure-tree-coded",
+        job=TREE | MASKED | SPARSE | {"method": {"name": "fog", "compressed": "upper"}, "stragglers": {"quorum": 0.5}},
+    ),
+)
+NOISY: Final = {"privacy": {"dp": {"epsilon": 3}}}
+PRIVATE_STAR = replace(SECURE_STAR, name="private-star", job=JOB | NOISY, fleet=LONG)
+PRIVATE: Final = (
+    PRIVATE_STAR,
+    replace(PRIVATE_STAR, name="private-paused", kinds=UNPAUSED, loses_pause=True),
+    replace(PRIVATE_STAR, name="private-seldom", job=PRIVATE_STAR.job | {"checkpoint": {"every_s": 20}}),
+    replace(PRIVATE_STAR, name="private-nodes", job=JOB | {"privacy": {"dp": {"epsilon": 3, "unit": "node"}}}),
+    replace(SECURE_TREE, name="private-tree", job=TREE | {"privacy": {**NOISY["privacy"], **MASKED["privacy"]}}),
+)
 SCENARIOS: Final = (
     *(STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE),
     *(BUFFERED, BUFFERED_CODED, AROUND_CODED, AROUND_BRIEFLY, UPWARDS_CODED, SIDEWAYS_CODED, CODED, CODED_LATE, CODED_SAMPLED, CODED_AUTO),
@@ -355,13 +381,15 @@ SCENARIOS: Final = (
     *SITES_FAMILY,
     *LOST_PAUSES,
     *LARGE_MODELS,
+    *SECURE,
+    *PRIVATE,
 )
 SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[..., serving.ServingRun]]]] = {
     serving.NAME: (serving.serving_schedule, serving.ServingRun),
     split.NAME: (split.split_schedule, split.SplitRun),
 }
 """Name -> (the schedule of a seed, its run), of the jobs that serve."""
-FAMILIES: Final = {"learners": LEARNERS, "paused": LOST_PAUSES, "sites": SITES_FAMILY, "large": LARGE_MODELS}
+FAMILIES: Final = {"learners": LEARNERS, "paused": LOST_PAUSES, "sites": SITES_FAMILY, "large": LARGE_MODELS, "secure": SECURE, "private": PRIVATE}
 REPEATABLE: Final = (
     STAR.name,
     SAMPLED.name,
@@ -396,6 +424,8 @@ def _play(seed: int, schedule: Schedule, scenario: Scenario, reference: bytes | 
         books.append(scenario.book(file, slots, roster_size))
         if isinstance(books[-1], AirBook):
             books[-1].world = world
+        if isinstance(books[-1], PrivacyBook):
+            books[-1].watch(world)
         return books[-1], nominal_costs(file, 256)
 
     world = Simulation(scenario.nodes, scenario.fleet, backend, seed=seed, rules=LARGE_FLEET if seed % 4 else Rules(), sealed=scenario.sealed)
@@ -563,7 +593,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="fog_sim.campaign.chaos", description=str(__doc__).splitlines()[0])
     parser.add_argument("--schedules", type=int, default=5000, help="number of schedules, shared equally by the scenarios")
     parser.add_argument("--first", type=int, default=0, help="seed of each scenario's first schedule")
-    parser.add_argument("--only", choices=[*names, *FAMILIES], help="one kind of job, all with a Learner, or all that are paused")
+    parser.add_argument("--only", choices=[*names, *FAMILIES], help="one kind of job, or a family of them")
     parser.add_argument("--sealed", action="store_true", help="all jobs are sealed")
     parser.add_argument("--processes", type=int, default=1, help="number of processes that play schedules at once")
     options = parser.parse_args(arguments)

@@ -6,6 +6,7 @@ from msgspec import Struct
 
 from fog_common.wire.api.jobs import BudgetUse, Energy, JobSummary, SourceShown
 from fog_common.wire.messages import Profile
+from fog_common.wire.privacy import LedgerStates
 
 
 class Pong(Struct, frozen=True, kw_only=True):
@@ -84,6 +85,8 @@ class NodeDetails(NodeSummary, frozen=True, kw_only=True):
     """Of its record (fog_common.wire.api.trust.Right); null: it has none."""
     certificate_ends_at: float | None = None
     """Null: the node has announced no certificate that counts."""
+    ledgers: LedgerStates = ()
+    """The privacy that its data sets have spent, by its last heartbeat."""
 
 
 class NodeRemoved(Struct, frozen=True, kw_only=True):

@@ -17,6 +17,7 @@ from fog_common.wire.api.serving import ServingShown
 from fog_common.wire.api.slots import EvaluatedPeer, NodeRatings, OwnModelShown, PairsShown, PeerModelShown, SlotShown
 from fog_common.wire.inputs import Inputs, Scale
 from fog_common.wire.modules import ShippedModule
+from fog_common.wire.privacy import JobPrivacy
 from fog_common.wire.types import Whole
 
 
@@ -263,6 +264,8 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     """The metrics by class of an ended job whose evaluation counted classes."""
     peer_models: tuple[PeerModelShown, ...] | UnsetType = UNSET
     """Only of an ended job whose result is the mean of its peers' models: whose models it holds, in the order of the slots."""
+    privacy: JobPrivacy | UnsetType = UNSET
+    """Of a job with secure aggregation or differential privacy."""
 
 
 class Submitted(Struct, frozen=True, kw_only=True):
@@ -367,6 +370,7 @@ class ModelCard(Struct, frozen=True, kw_only=True):
     """With `learner`, or with `method.layers` and a frozen base (`inputs.frozen`): the job's seed, with which the base is built again."""
     threshold: Threshold | UnsetType = UNSET
     """With `loss: reconstruction`, unless no round of the job was evaluated."""
+    privacy: JobPrivacy | UnsetType = UNSET
 
 
 class JobResult(Struct, frozen=True, kw_only=True):

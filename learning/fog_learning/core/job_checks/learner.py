@@ -38,7 +38,6 @@ _SECTIONS: Final = {
     "models": "the Learner builds its own model",
     "loss": "the Learner computes its own loss",
     "data": "the Learner reads its own data, which context.data(NAME) finds on each node",
-    "privacy": "no rows leave the nodes of a job with a Learner",
     "adaptation": f"it {_LOOP}",
     "own_models": "the nodes of a job with a Learner share one model",
 }
@@ -58,6 +57,7 @@ def check_learner(job: JobFile) -> None:
     for section, why in _SECTIONS.items():
         if getattr(job, section) != getattr(plain, section):
             raise ConfigError(f"{section}: {why}; remove it")
+    refuse_idle(job.privacy, "privacy", ("share_samples",), "no rows leave the nodes of a job with a Learner")
     why = f"this key {_LOOP}, to which learner.arguments passes settings"
     refuse_idle(job.train, "train", tuple(key for key in Train.__struct_fields__ if key != "rounds"), why)
     refuse_idle(plan, "method", _keys(plan, _METHOD_KEYS), why)

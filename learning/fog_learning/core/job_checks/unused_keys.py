@@ -8,6 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.config import Document
+from fog_learning.core.job_checks.privacy import few_nodes_warning
 from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of, plan_of
 from fog_learning.core.round_settings import OptimizerSettings
@@ -25,6 +26,7 @@ def warnings_in(document: Document, job: JobFile, flat: bool = False) -> list[st
     if written.keys() >= job_spec(job).keys():  # a stored job has all defaults, which nobody has asked for
         written = {"method": job.method, "model": job.model}
     warnings = idle_warnings(_idle_keys(_as_star(job) if flat else job), written) | _overshooting(job)
+    warnings |= few_nodes_warning(job, job.nodes.count or len(job.nodes.select.names))
     found = [(tuple(key.split(".")), text) for key, text in warnings.items()]
     return [str(document.error(path, text)) for path, text in sorted(found, key=lambda each: document.line(each[0]) or 0)]
 

@@ -95,6 +95,8 @@ def check(job: JobFile, plan: Struct) -> None:
     refuse_idle(job.data, "data", ("scale", "partition"), "the model has its scale, and one node has all rows")
     if (wanted := registered_model(job)) is not None and wanted.precision == "int8" and card_learner(wanted.card) is not None:
         raise ConfigError(f"model.precision: {NO_INT8}")
+    if wanted is not None and wanted.precision == "int8" and wanted.card and wanted.card.privacy and wanted.card.privacy.data == job.data.name:
+        raise ConfigError(f"data.name: the model protects the rows of {job.data.name}, but the ranges of int8 would get no noise; name public rows")
     if (job.nodes.count or len(job.nodes.select.names)) != 1:
         raise ConfigError("nodes: one node exports a model; set `nodes: {count: 1}`")
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from fog_common.deprecation import old_names
 from fog_common.runtime.machine import Machine, Peer
@@ -19,8 +20,10 @@ from fog_learning.protocols.evaluator import descriptor as evaluator
 from fog_learning.protocols.offload.sharing import descriptor as sharing
 from fog_learning.protocols.offload.sharing.keeper import RowKeeper
 from fog_learning.protocols.rounds import first_weights
+from fog_learning.protocols.secure.descriptor import secure_variant
 from fog_learning.protocols.star import descriptor as star
 from fog_learning.protocols.star.demands import demands
+from fog_learning.protocols.star.secure import SecureServer, SecureTrainer, secured
 from fog_learning.protocols.star.traffic import traffic
 from fog_learning.protocols.star.trainer import Trainer
 
@@ -31,7 +34,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     machine = star.build(job, plan, peer)
     if isinstance(machine, Trainer):
         machine.sharer = sharing.sharer(job, peer.slot)
-    return machine
+    return secured(machine, section) if (section := job.privacy.secure) else machine
 
 
 def check(job: JobFile, plan: Struct) -> None:
@@ -67,7 +70,9 @@ SYNCHRONOUS = Method(
     strategies=True,
     summed="train",
 )
-METHOD = with_asynchronous(SYNCHRONOUS)
+SECURE = secure_variant(SYNCHRONOUS, server=SecureServer, trainer=SecureTrainer)
+PLAIN = with_asynchronous(SYNCHRONOUS)
+METHOD = replace(PLAIN, variant=lambda job: SECURE if job.privacy.secure else PLAIN.variant(job))
 
 
 if not TYPE_CHECKING:

@@ -52,6 +52,7 @@ from fog_learning.methods.fog.aggregator import Aggregator, HeadResidual
 from fog_learning.methods.fog.asynchronous.descriptor import asynchronous
 from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.methods.fog.root import Root, Senders
+from fog_learning.methods.fog.secure import SecureAggregator, SecureLeaf, SecureRoot, check_secure, secured
 from fog_learning.methods.fog.trainer import Leaf
 from fog_learning.models import MODELS, ModelSpec, nominal_spec
 from fog_learning.protocols.evaluator import descriptor as evaluator
@@ -68,6 +69,7 @@ from fog_learning.protocols.rounds.closing import Closing
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.strikes import Strikes
+from fog_learning.protocols.secure.descriptor import secure_variant
 from fog_learning.protocols.tree.agreement import Agreement
 from fog_learning.protocols.tree.calling import Calling
 from fog_learning.protocols.tree.compressed import CompressedHead, CompressedMember
@@ -100,6 +102,11 @@ from fog_learning.strategies.commands import ServerStrategy, check_strategy
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
+    machine = _build(job, plan, peer)
+    return secured(machine, section) if (section := job.privacy.secure) else machine
+
+
+def _build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     assert isinstance(plan, Plan)
     blocks = Blocks(tuple(plan.deep), plan.deep_every, job.train.rounds)
     member = ClusterMember(
@@ -170,6 +177,8 @@ def planners(job: JobFile, plan: Struct) -> int:
 
 def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, Plan)
+    if job.privacy.secure:
+        check_secure(job, plan)
     sharing.check_sharing(job)
     _check_compression(job, plan)
     check_strategy(job, plan)
@@ -308,6 +317,8 @@ def _further_copies(job: JobFile, mixes: bool) -> float:
 
 
 def variant(job: JobFile) -> Method | None:
+    if job.privacy.secure:
+        return SECURE if job.compression is None else SECURE_COMPRESSED
     if job.rounds is not None:
         return ASYNCHRONOUS if job.compression is None else ASYNCHRONOUS_COMPRESSED
     return None if job.compression is None else COMPRESSED
@@ -386,5 +397,8 @@ METHOD = Method(
     variant=variant,
 )
 COMPRESSED = METHOD.holding(compression.CODING_COPIES, "server", "aggregator", "trainer")
+SECURE, SECURE_COMPRESSED = (
+    secure_variant(each, server=SecureRoot, aggregator=SecureAggregator, trainer=SecureLeaf) for each in (METHOD, COMPRESSED)
+)
 ASYNCHRONOUS = asynchronous(METHOD)
 ASYNCHRONOUS_COMPRESSED = asynchronous(COMPRESSED)

@@ -132,7 +132,7 @@ def server(job: JobFile, plan: Struct, peer: Peer) -> BufferServer:
         job.stragglers.deadline_s,
         RemoteEvaluation.of(job, peer),
         CompressedServerChannel.of(job),
-        learner=job.learner is not UNSET or UNSET,
+        learner=bool(job.learner or job.privacy.dp) or UNSET,
         first_weights=first_weights.FirstWeightsRequest.of(job),
         sampler=TurnSampler.of(job),
         evaluations=ServerEvaluations.of(job),

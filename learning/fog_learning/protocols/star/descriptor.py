@@ -101,7 +101,7 @@ def build(job: JobFile, plan: Struct, peer: Peer, ops: TrainerOps | UnsetType = 
             remote=RemoteEvaluation.of(job, peer),
             compressed=CompressedServerChannel.of(job, plan.local_steps),
             adaptation=job.adaptation or UNSET,
-            learner=job.learner is not UNSET or UNSET,
+            learner=bool(job.learner or job.privacy.dp) or UNSET,
             first_weights=FirstWeightsRequest.of(job),
             custom_strategy=job.strategy is not UNSET or UNSET,
         )

@@ -133,7 +133,7 @@ class Server(Machine):
     compressed: CompressedServerChannel | None = field(default=None, name="coding")
     adaptation: Adaptation | UnsetType = UNSET
     learner: bool | UnsetType = UNSET
-    """The job has a Learner, which chooses the metrics of its training."""
+    """Training need not report a loss: a Learner chooses its metrics, and differential privacy withholds them."""
     first_weights: FirstWeightsRequest | UnsetType = UNSET
     custom_strategy: bool | UnsetType = UNSET
     """The job has the section `strategy`."""

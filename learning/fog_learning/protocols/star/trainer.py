@@ -261,7 +261,7 @@ class Trainer(Machine):
         if self.doing.round.train:
             return []
         update = Update(self.doing.round.number, None, 0, Slots.of(self.slot), {}, self.doing.round.branch, self.scores)
-        answer = Send(self.doing.sender, update, latest=True)
+        answer = Send(self.doing.sender, self._outgoing(update), latest=True)
         return [answer, *self._go_on(now)]
 
     def _trained(self, refs: dict[str, Ref], numbers: Numbers, now: float) -> list[Command]:
@@ -275,6 +275,7 @@ class Trainer(Machine):
             return [encoding]
         weights = refs["weights"] if examples else None
         update, told = self._completed(Update(number, weights, examples, Slots.of(self.slot), reported(numbers), branch, self.scores))
+        update = self._outgoing(update)
         after = self._go_on(now)
         if self.late == "drop" and after and (self.newest, self.branch) != (number, branch):
             return [Measure("updates", 1, "late"), *after]  # the round is closed or called anew, so the update would not count
@@ -285,6 +286,10 @@ class Trainer(Machine):
     def _completed(self, update: Update) -> tuple[Update, list[Command]]:
         """The update with what a method adds to it, and the messages that follow it."""
         return update, []
+
+    def _outgoing(self, update: Update) -> Update:
+        """What the server gets of an uncompressed update or of an evaluation."""
+        return update
 
     def _label(self, number: int) -> int:
         """The label of the checkpoint after a round's training."""

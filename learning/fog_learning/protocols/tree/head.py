@@ -288,12 +288,16 @@ class ClusterHead(Struct):
     def _agrees(self, name: str) -> bool:
         return self.phase == "agreeing" and name in self.agreement.members
 
+    def _only_reports(self, name: str) -> bool:
+        """Whether the member answers the call with Ready, and keeps its weights."""
+        return self.calling.d2d or self.calling.evaluate == "only"
+
     def _answered(self, sender: str, message: Ready | Contribution, now: float) -> list[Command]:
         calling = self.calling
         if not calling.is_of(message.number, message.line) or sender not in self.called:
             return [Measure("updates", 1, "late")]
         trains = calling.evaluate != "only"
-        if isinstance(message, Ready) != (calling.d2d or not trains):  # called before the switch between vertical and d2d
+        if isinstance(message, Ready) != self._only_reports(sender):  # called before the switch between vertical and d2d
             # not `latest`, which would replace a Call that this member must pass on
             return [Send(sender, calling.message(sender))] if self.phase in ("gathering", "agreeing") and sender not in self.answers else []
         calling.held_by(sender)

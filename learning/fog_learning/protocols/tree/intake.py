@@ -6,8 +6,9 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from msgspec import UNSET, Struct, UnsetType, field
+from msgspec.structs import replace
 
-from fog_common.runtime.machine import Handle, Ref, Run, Tag
+from fog_common.runtime.machine import Blob, Handle, Ref, Run, Tag
 from fog_common.runtime.slots import Slots
 from fog_learning.compression.channel import decode, merge_decoded
 from fog_learning.job.aggregation import Aggregation
@@ -32,7 +33,7 @@ class Intake(Struct):
     rules: Aggregation
     conduct: Strikes
     places: Places
-    sum: Handle | None = None
+    sum: Ref | None = None
     kept: dict[str, tuple[Ref, float]] = field(default_factory=dict)
     """Member -> (weights, examples), if the rule compares all updates of a round."""
     refused: tuple[str, ...] = ()
@@ -122,6 +123,8 @@ class Intake(Struct):
             run, model = decode(self.rules, weighted, like, into, tag, self.compressed.base, self.compressed.allowed)
         else:
             run, model = take(self.rules, (update.weights, update.examples), like, total, tag, without), update.weights
+            if isinstance(self.sum, Blob):  # from a checkpoint within the round
+                run = replace(run, refs={**run.refs, "sum": self.sum})
         if model is None or self.rules.streams:
             self.sum = total
         else:
@@ -138,6 +141,7 @@ class Intake(Struct):
         return self.conduct.refuse(name, why)
 
     def merge(self, like: Ref, tag: Tag, without: str) -> Run:
+        assert not isinstance(self.sum, Blob)
         models = [self.kept[name] for name in sorted(self.kept)]
         if self.compressed:
             return merge_decoded(self.rules, models, like, self.sum, tag)

@@ -71,6 +71,7 @@ class LearnerBackend:
         """Taken before the Learner trains; None on a node that does not run it."""
         self._shared: SharedWeights | None = None
         self._rows: dict[int, int] = {}
+        self._data_sets: set[str] = set()
         self._problems: list[str] | None = None
         self.examples: ExampleSet | None = None
         self.weights = self.layout = ""
@@ -117,7 +118,9 @@ class LearnerBackend:
             return {}, self._evaluate(inputs["weights"], slot, state=inputs.get("own"))["numbers"]
         if op != "train":
             raise OpError(f"a Learner cannot run the op {op}")
-        answer, outputs = self._train(inputs["weights"], inputs.get("own") or Arrays(), slot, int(numbers["round"]))
+        answer, outputs = self._train(
+            inputs["weights"], inputs.get("own") or Arrays(), slot, int(numbers["round"]), mechanism=inputs.get("mechanism")
+        )
         scaled = {"norm": self._scale(outputs["weights"], inputs["weights"], float(numbers["gain"]))} if "gain" in numbers else {}
         if self._rounds_to_grid:
             on_grid(outputs["weights"])
@@ -139,6 +142,19 @@ class LearnerBackend:
         if self.job.strategy is UNSET:
             return None
         return None if len(model := model_of(weights := Arrays.decode(content))) == len(weights) else model.encode()
+
+    # -- PrivateBackend --------------------------------------------------------------------
+
+    def poisson_schedule(self, slot: int) -> tuple[float, int]:
+        rate, steps = self._privacy(slot)["schedule"]
+        return rate, steps
+
+    def data_sets(self, slot: int) -> list[str]:
+        self._data_sets.update(self._privacy(slot)["data"])
+        return sorted(self._data_sets)
+
+    def _privacy(self, slot: int) -> dict[str, Any]:
+        return self._call("privacy", slot=slot, per_row=bool(self.job.privacy.per_row))[0]
 
     # -- ArrayBackend ----------------------------------------------------------------------
 
@@ -221,12 +237,14 @@ class LearnerBackend:
         require_fit(self._model(weights), first)
         return Arrays({name: weights[name] for name in first})
 
-    def _train(self, weights: Arrays, state: Arrays, slot: int, number: int, trial_s: float = 0.0) -> tuple[dict[str, Any], dict[str, Arrays]]:
+    def _train(
+        self, weights: Arrays, state: Arrays, slot: int, number: int, trial_s: float = 0.0, mechanism: object = None
+    ) -> tuple[dict[str, Any], dict[str, Arrays]]:
         """(the answer, the outputs of the op); no outputs of a trial that was interrupted."""
         model, given = self._model(weights), {"weights": self._ordered(weights), "state": state}
         beside = Arrays({name: array for name, array in weights.items() if name not in model})
         given |= {"extras": extras_of(beside)} if beside else {}
-        answer, groups = self._call("train", given, slot=slot, round=number, trial_s=trial_s, config=config_of(beside))
+        answer, groups = self._call("train", given, slot=slot, round=number, trial_s=trial_s, config=config_of(beside), mechanism=mechanism)
         if not groups:
             return answer, {}
         try:
@@ -265,8 +283,16 @@ class LearnerBackend:
         slots, state_bytes = sorted(set(self._slots.values())), 0
         for slot in slots:
             self._describe(slot)
+        if slots and self.job.privacy.dp:
+            self._privacy(slots[0])
+            if self.shared.buffers:
+                raise OpError(
+                    f"privacy.dp: the buffer {self.shared.buffers[0]} would get no noise; use GroupNorm in place of BatchNorm, or do not share it"
+                )
         if slots and self._trial:
             state_bytes = self._try_training(slots[0])
+            if self.job.privacy.dp:
+                self.data_sets(slots[0])  # also those that only training asks for
             if self.job.evaluation.where == "federated":
                 self._try_evaluation("evaluate_local", slots[0], central=False)
             self._call("forget", slot=slots[0])

@@ -14,6 +14,7 @@ from fog_learning.data import Columns, Dataset
 from fog_learning.data.columns import is_widened, model_for
 from fog_learning.data.exit_holdout import exit_split
 from fog_learning.data.known import known_shape
+from fog_learning.data.private import with_given_classes
 from fog_learning.data.public import set_aside, with_named
 from fog_learning.job.images import ImageSection
 from fog_learning.job.sections import Data, JobFile
@@ -60,6 +61,8 @@ def whole_dataset(job: JobFile, read: ReadDataset, paths: Mapping[str, str], env
         reading="whole" if data.arrive is not None and data.arrive.rate == "live" else "lazy",  # such files are rewritten during the job
     )
     dataset = read(data.name, paths, env, columns)
+    if job.privacy.dp and data.local and not job.regression:
+        dataset = with_given_classes(dataset, job.privacy.dp.classes)
     return dataset if data.local else dataset.numbered()
 
 

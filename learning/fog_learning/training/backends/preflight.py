@@ -22,6 +22,7 @@ from fog_common.sealing.vocabulary import with_words, words_of
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import MOST_COUNTED, ExampleSet
 from fog_common.wire.tensors import layout
+from fog_learning.core.job_checks.privacy import MEASURED_SCALE
 from fog_learning.core.job_reader import shape_unsaid
 from fog_learning.core.model_card import shared_layout
 from fog_learning.core.op import function_of
@@ -159,6 +160,7 @@ def inspect(backend: TensorBackend, device: Device, slots: Iterable[int], evalua
         lambda: [lack] if (lack := shape_unsaid(backend.job)) else [],
         lambda: _model(backend, found, alone=not slots, idle=not (slots or _rates(backend, slots, evaluates))),
         lambda: _weights(backend, found),
+        lambda: _private_model(backend) if slots and backend.job.privacy.dp else [],
         lambda: _data(backend, found, slots, evaluates) if method_of(backend.job).reads_data else [],
         lambda: _step(backend, slots),
         lambda: [problem for other in others for problem in _model(other, Findings(), alone=False, idle=False) or _step(other, slots)],
@@ -205,6 +207,15 @@ def _model(backend: TensorBackend, found: Findings, alone: bool, idle: bool) -> 
     if alone:
         found.blocks = described(module, spec.input_shape, cuts=_cuts(backend))
     return problems
+
+
+def _private_model(backend: TensorBackend) -> list[str]:
+    from fog_learning.training.dp_sgd import refuse_batch_norm, require_opacus
+
+    if backend.job.privacy.per_row:
+        require_opacus()
+    refuse_batch_norm(backend.models.training())
+    return []
 
 
 def _layout(backend: TensorBackend, tensors: Mapping[str, tuple[str, Iterable[int]]]) -> str:
@@ -276,7 +287,11 @@ def _data_set(backend: TensorBackend, found: Findings, name: str, rows: FileRows
         if slots or not job.data.local:
             raise
         hint = "this node needs it only to evaluate the model; set `evaluation: {where: federated}` to leave that to the nodes with data"
+        if job.privacy.dp:
+            hint = "this node needs it only to evaluate the model; give it rows that need no protection, or set `evaluation: {where: none}`"
         raise DataError(f"{error}; {hint}") from None
+    if job.privacy.dp and (telling := _telling(job, dataset)):
+        return [telling]
     if dataset.columns and (unfit := column_problems(job, dataset, rows.examples())):
         return unfit
     spec, problems = backend.models.spec, []
@@ -312,7 +327,17 @@ def _data_set(backend: TensorBackend, found: Findings, name: str, rows: FileRows
             same, beyond = _rounded(backend, dataset, slot)
             dataset, problems = replaced(dataset, notes=(*dataset.notes, *same)), beyond
     found.classes = class_set(dataset, spec.classes)
+    if job.privacy.dp:
+        found.classes = replace(found.classes, labels=len(dataset.class_names) or spec.classes, notes=())
+        found.examples = found.examples and replace(found.examples, moments=None, counts={})
     return problems
+
+
+def _telling(job: JobFile, dataset: Dataset) -> str:
+    """Return what the job would have to be told about private rows; '' if nothing."""
+    if column := next((each.name for each in dataset.columns if each.kind == "word"), ""):
+        return f"privacy.dp: the vocabulary of column {column} would get no noise; leave it out with data.ignore, or write it as numbers"
+    return f"data.scale: under privacy.dp {MEASURED_SCALE}" if job.data.scale == "shared" and dataset.scale is None else ""
 
 
 def _rounded(backend: TensorBackend, dataset: Dataset, slot: int) -> tuple[list[str], list[str]]:

@@ -23,9 +23,10 @@ from fog_learning.core.array_backend import run_plain
 from fog_learning.core.arrays import ARRAY_TYPES, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments, function_of
-from fog_learning.core.registry import method_of
+from fog_learning.core.registry import method_of, plan_of
 from fog_learning.core.torch_weights import NAMES, Weights, as_arrays, as_weights, decode, encode
 from fog_learning.data import load_dataset
+from fog_learning.data.private import without_holdout
 from fog_learning.job.pretrained import is_pretrained, pretrained_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import GROUP, job_of
@@ -81,6 +82,8 @@ class TorchBackend:
             from fog_learning.training.backends.pretrained_features import FeatureExtractor
 
             read = partial(FeatureExtractor(section, weights or {}, self._device, feature_cache).dataset, read)
+        if job.privacy.dp and job.data.local and slots and not evaluates:
+            read = partial(without_holdout, read)
         limited = partial(job_dataset, job, read, paths or {}, environment)
         self.rows = NodeRows(job, roster_size, self._device, limited, withholds=not method_of(job).branches)
         self.batches = Batches(job, self._device, self.rows)
@@ -168,6 +171,15 @@ class TorchBackend:
 
     def decode(self, content: bytes | bytearray | memoryview) -> Weights:
         return decode(content)
+
+    # -- PrivateBackend --------------------------------------------------------------------
+
+    def poisson_schedule(self, slot: int) -> tuple[float, int]:
+        rows, train = self.count_rows(slot), self.job.train
+        return min(1.0, train.batch_size / rows), train.steps_for(rows, getattr(plan_of(self.job)[1], "local_steps", 1))
+
+    def data_sets(self, slot: int) -> list[str]:
+        return [self.job.data.name]
 
     # -- Completing ------------------------------------------------------------------------
 

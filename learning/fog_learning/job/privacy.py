@@ -1,0 +1,90 @@
+"""The job's section `privacy`: consent to move rows, secure aggregation, and differential privacy."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec.structs import force_setattr
+
+from fog_common.wire.consent import Sharing
+
+SMALLEST_GROUP: Final = 3
+"""Of secure aggregation. Each of two nodes could subtract its own update from the sum."""
+LARGEST_GROUP: Final = 32
+DELTA: Final = 1e-5
+
+Epsilon = Annotated[float, Meta(ge=0.1, le=1e6)]
+Delta = Annotated[float, Meta(ge=1e-12, le=0.01)]
+
+
+class SecureAggregation(Struct, frozen=True, forbid_unknown_fields=True):
+    bound: Annotated[float, Meta(ge=1e-6, le=1e9)] = 16.0
+    """The largest change of one weight in one round on one node. Larger changes are cut to it, and counted as `train_cut_values` in the history.
+    Updates are rounded to steps of `bound` / 2³¹."""
+
+
+class DifferentialPrivacy(Struct, frozen=True, forbid_unknown_fields=True):
+    epsilon: Epsilon
+    """The privacy loss ε that the whole job may cause on each node. A smaller value protects better and needs more noise."""
+    delta: Delta = DELTA
+    """The δ of (ε, δ)-differential privacy. Choose it well below 1 / the number of protected rows or nodes."""
+    clip: Annotated[float, Meta(gt=0, le=1e6)] = 1.0
+    """The L2 norm to which each row's gradient is clipped, or with `unit: node` each node's update."""
+    unit: Literal["row", "node"] = "row"
+    """What is protected. With `row`, each node adds noise to its own gradients (DP-SGD) and trusts nobody. With `node`, the server adds noise to the
+    mean of the updates (DP-FedAvg), which protects all rows of a node together, but not from the server."""
+    classes: Annotated[tuple[str | int, ...], Meta(max_length=10_000)] = ()
+    """With `data.local`, the names of all classes, in the order of the model's outputs. They are required unless the labels are numbers from 0,
+    because a node may not tell which ones occur in its rows."""
+
+
+class PrivacyBudget(Struct, frozen=True, forbid_unknown_fields=True):
+    """In an agent's policy: what all jobs together may spend of one data set."""
+
+    epsilon: Epsilon
+    """The limit on the privacy loss ε of each row."""
+    delta: Delta = DELTA
+    """The δ at which ε is computed."""
+
+
+class Privacy(Struct, frozen=True, forbid_unknown_fields=True):
+    """What the job may reveal of the nodes' data."""
+
+    share_samples: Sharing = False
+    """The nodes to which raw samples may be sent. `true` or `fleet` allows all nodes, `false` or `none` allows none, `site` allows those at the same
+    site as the samples' owner, and a list allows the named nodes. Methods that send samples, such as `centralized`, need this consent. The policies
+    of both nodes must allow the transfer as well."""
+    secure_aggregation: bool | SecureAggregation | UnsetType = UNSET
+    """With `true`, the nodes mask their updates, so that the server of `fedavg` or a cluster head of `fog` learns only their sum. It needs at least
+    3 nodes in a round or cluster. Give a section instead to set `bound`."""
+    dp: DifferentialPrivacy | UnsetType = UNSET
+    """Trains with differential privacy, which limits what the model reveals about any one row or node."""
+
+    def __post_init__(self) -> None:
+        if self.share_samples in ("fleet", "none"):
+            force_setattr(self, "share_samples", self.share_samples == "fleet")
+        if self.secure_aggregation is False:  # older agents do not know the key
+            force_setattr(self, "secure_aggregation", UNSET)
+
+    @property
+    def secure(self) -> SecureAggregation | None:
+        """The key `secure_aggregation`, whichever way it is written."""
+        return SecureAggregation() if self.secure_aggregation is True else self.secure_aggregation or None
+
+    @property
+    def per_row(self) -> DifferentialPrivacy | None:
+        return self.dp if self.dp and self.dp.unit == "row" else None
+
+    @property
+    def per_node(self) -> DifferentialPrivacy | None:
+        return self.dp if self.dp and self.dp.unit == "node" else None
+
+    @property
+    def protects(self) -> bool:
+        return bool(self.secure or self.dp)
+
+    @property
+    def final_rounds(self) -> bool:
+        """Whether closing a round a second time would reveal something, so that no task may fall back behind what it has sent."""
+        return bool(self.secure or self.per_node)

@@ -1,0 +1,62 @@
+"""From noise to ε and back, by Rényi differential privacy (RDP) over the orders 2 to 256. Pure, and light enough for the agent's daemon.
+
+The RDP of a Poisson-sampled Gaussian step is that of Mironov, Talwar and Zhang 2019, and its conversion to (ε, δ) that of Canonne, Kamath and
+Steinke 2020, Proposition 12.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from functools import lru_cache
+from math import exp, fsum, inf, lgamma, log, log1p, sqrt
+from typing import Final, NamedTuple
+
+ORDERS: Final = range(2, 257)
+
+
+class Charge(NamedTuple):
+    """Steps that each take a row with probability `rate`, and add noise of `sigma` times the clipping norm."""
+
+    sigma: float
+    rate: float
+    steps: int
+
+
+@lru_cache(maxsize=4096)
+def _rdp(sigma: float, rate: float, order: int) -> float:
+    if rate >= 1.0:
+        return order / (2 * sigma**2)
+    terms = [
+        lgamma(order + 1) - lgamma(k + 1) - lgamma(order - k + 1) + k * log(rate) + (order - k) * log1p(-rate) + (k * k - k) / (2 * sigma**2)
+        for k in range(order + 1)
+    ]
+    largest = max(terms)
+    return max(0.0, largest + log(fsum(exp(term - largest) for term in terms))) / (order - 1)
+
+
+def epsilon(charges: Iterable[Charge], delta: float) -> float:
+    """Return the ε of all these steps together."""
+    steps: Counter[tuple[float, float]] = Counter()
+    for charge in charges:
+        steps[charge.sigma, charge.rate] += charge.steps
+    if not steps.total():
+        return 0.0
+    best = inf
+    for order in ORDERS:
+        rdp = fsum(count * _rdp(sigma, rate, order) for (sigma, rate), count in steps.items())
+        floor = rdp + log1p(-1 / order) - log(order) / (order - 1)
+        if floor > best:  # it only grows with the order
+            break
+        best = min(best, floor - log(delta) / (order - 1))
+    return max(0.0, best)
+
+
+@lru_cache(maxsize=256)
+def noise_multiplier(target: float, delta: float, rate: float, steps: int) -> float:
+    """Return the smallest σ, to six digits, with which so many steps stay within (target, delta)."""
+    low, high = 1e-3, 1e9
+    while high > low * (1 + 1e-6):
+        middle = sqrt(low * high) if high < 1e9 else min(4 * low, sqrt(low * high))  # from below, where few orders count
+        low, high = (low, middle) if epsilon([Charge(middle, rate, steps)], delta) <= target else (middle, high)
+    return high

@@ -1,0 +1,51 @@
+"""Secret random numbers from a stream cipher. The job's seed is public, so nothing that protects data may follow from it.
+
+Imports only numpy and cryptography, because it also runs in the environment of a user's Learner.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import numpy as np
+from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext, algorithms, modes
+
+Array = np.ndarray[Any, Any]
+BLOCK = 1 << 16
+"""Values that are drawn at a time, which then stay in the cache."""
+
+
+class Mechanism(NamedTuple):
+    """One training with DP-SGD that the node's ledger has recorded. With rate and sigma 0 it reads no row."""
+
+    sigma: float
+    rate: float
+    steps: int
+    clip: float
+    key: str
+    """Of its SecretStream, in hex."""
+
+
+def key_stream(key: bytes, aes: bool = False) -> CipherContext:
+    """Return a cipher that turns zeros into the stream of this key of 32 bytes: ChaCha20, or AES-CTR. A key serves one purpose only."""
+    if aes:
+        return Cipher(algorithms.AES(key), modes.CTR(bytes(16))).encryptor()
+    return Cipher(algorithms.ChaCha20(key, bytes(16)), None).encryptor()
+
+
+class SecretStream:
+    def __init__(self, key: bytes) -> None:
+        self._cipher = key_stream(key)
+
+    def uniform(self, count: int) -> Array:
+        """Draw values in [0, 1) with 53 random bits each."""
+        return (np.frombuffer(self._cipher.update(bytes(8 * count)), "<u8") >> np.uint64(11)).view(np.int64) * 2.0**-53
+
+    def normal(self, count: int) -> Array:
+        """Draw standard normal values in float64, by the Box-Muller transform."""
+        values = np.empty(count + count % 2)
+        for first in range(0, count, BLOCK):
+            pairs = values[first : first + BLOCK].reshape(2, -1)
+            radius, angle = np.sqrt(-2.0 * np.log(1.0 - self.uniform(pairs.shape[1]))), 2.0 * np.pi * self.uniform(pairs.shape[1])
+            pairs[0], pairs[1] = radius * np.cos(angle), radius * np.sin(angle)
+        return values[:count]

@@ -1,0 +1,20 @@
+"""What an op with `Op.secrets` gets from its node. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from msgspec import Struct
+
+from fog_common.identity.roles import Keys
+
+
+class NodeSecrets(Struct, frozen=True):
+    job: str
+    """Names this run of the job, the same on all of its nodes."""
+    random: Callable[[int], bytes]
+    """Returns so many secret bytes. In the simulator they follow from the seed."""
+    keys: Keys | None = None
+    """None in a job that is not sealed."""
+    aes: bool = True
+    """The processor has instructions for AES."""

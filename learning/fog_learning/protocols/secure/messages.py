@@ -1,0 +1,146 @@
+"""The messages of one attempt at a secure sum. The head asks, and each member answers or declines.
+
+| step | request       | answer         |                                                                                     |
+|------|---------------|----------------|-------------------------------------------------------------------------------------|
+| 1    | KeyRequest    | KeyOffer       | two new X25519 keys, signed by the node                                             |
+| 2    | ShareRequest  | SealedShares   | Shamir shares of its mask key and its seed, encrypted for each holder               |
+| 3    | MaskRequest   | MaskedUpdate   | its update + the mask of its seed ± a mask for each other member                    |
+| 4    | UnmaskRequest | RevealedShares | of the seeds of the members in the sum, and of the mask keys of those that are not  |
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal, TypeAlias, get_args
+
+from msgspec import Meta, Struct
+
+from fog_common.runtime.machine import Numbers, Ref
+from fog_common.wire.types import FEW, CertificateBytes, Round, ShortBytes, SlotNumber, Text, Whole, Word
+from fog_learning.job.privacy import LARGEST_GROUP
+
+Attempt = tuple[Round, Whole, Whole, Whole]
+"""(round, view and incarnation of the head's instance, count). A later attempt compares greater."""
+PublicKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
+BySlot = Annotated[dict[SlotNumber, ShortBytes], Meta(max_length=LARGEST_GROUP)]
+MetricNames = Annotated[tuple[Word, ...], Meta(max_length=FEW)]
+
+
+def threshold(members: int) -> int:
+    """Return how many members of a group must be in its sum, and must give their shares."""
+    return 2 * members // 3 + 1
+
+
+class MemberKeys(Struct, frozen=True, array_like=True):
+    slot: SlotNumber
+    mask_key: PublicKey
+    share_key: PublicKey
+    aes: bool
+    """A group masks with AES-CTR if all of its processors have instructions for it, and otherwise with ChaCha20."""
+    certificate: CertificateBytes = b""
+    signature: ShortBytes = b""
+    """Both are empty in a job that is not sealed."""
+
+
+class Scale(Struct, frozen=True, array_like=True):
+    """What all members of an attempt need to encode their updates alike."""
+
+    members: Annotated[int, Meta(ge=1, le=10_000)]
+    examples: Annotated[int, Meta(ge=1, le=1 << 53)]
+    """Of all members together."""
+    metrics: MetricNames
+
+
+class KeyRequest(Struct, frozen=True, tag=True):
+    attempt: Attempt
+
+
+class KeyOffer(Struct, frozen=True, tag=True):
+    attempt: Attempt
+    keys: MemberKeys
+    metrics: MetricNames
+    """Those that the member has."""
+    model: Word
+    """Digest of the weights from which it trained."""
+
+
+class ShareRequest(Struct, frozen=True, tag=True):
+    attempt: Attempt
+    group: Annotated[tuple[MemberKeys, ...], Meta(max_length=LARGEST_GROUP)]
+
+
+class SealedShares(Struct, frozen=True, tag=True):
+    attempt: Attempt
+    shares: BySlot
+    """By their holder."""
+
+
+class MaskRequest(Struct, frozen=True, tag=True):
+    attempt: Attempt
+    shares: BySlot
+    """Those that the receiver is to hold, by their owner. It masks with exactly these members."""
+    scale: Scale
+
+
+class MaskedUpdate(Struct, frozen=True, tag=True):
+    attempt: Attempt
+    masked: Ref
+
+
+class UnmaskRequest(Struct, frozen=True, tag=True):
+    attempt: Attempt
+    counted: Annotated[tuple[SlotNumber, ...], Meta(max_length=LARGEST_GROUP)]
+
+
+class RevealedShares(Struct, frozen=True, tag=True):
+    attempt: Attempt
+    shares: BySlot
+    """By their owner."""
+
+
+class Declined(Struct, frozen=True, tag=True):
+    attempt: Attempt
+    kind: Literal["lost", "busy", "failed", "opened"]
+    """lost: it no longer has the update or the keys. busy: ask again later. opened: it has helped to open a sum of this round already."""
+    why: Text
+
+
+Request: TypeAlias = KeyRequest | ShareRequest | MaskRequest | UnmaskRequest
+Answer: TypeAlias = KeyOffer | SealedShares | MaskedUpdate | RevealedShares | Declined
+MESSAGES: Final = (*get_args(Request), *get_args(Answer))
+
+
+# -- arguments and results of ops, which never travel ----------------------------------------
+
+
+class Metrics(Struct, frozen=True):
+    """Of one member, or of all members in a sum."""
+
+    training: Numbers = {}
+    evaluation: Numbers = {}
+    """A part as in `evaluation_sums`."""
+
+
+class OwnUpdate(Struct, frozen=True):
+    """A member's update, without its tensors."""
+
+    round: int
+    model: str
+    """Digest of the weights from which it was made."""
+    examples: int
+    metrics: Metrics
+
+
+class Group(Struct):
+    """What a head has collected from one group."""
+
+    keys: tuple[MemberKeys, ...]
+    sharing: tuple[int, ...] = ()
+    """Slots whose shares were passed on, so that the others have masked with them."""
+    counted: tuple[int, ...] = ()
+    """Slots in the sum."""
+    revealed: dict[int, dict[int, bytes]] = {}
+    """holder -> owner -> share"""
+
+    @property
+    def threshold(self) -> int:
+        return threshold(len(self.keys))

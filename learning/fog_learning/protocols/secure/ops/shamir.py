@@ -1,0 +1,38 @@
+"""Shamir's secret sharing (1979) of 32 bytes, in a prime field. The holder in slot s has the polynomial's value at s + 1."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import lru_cache
+from math import prod
+from typing import Final
+
+PRIME: Final = 2**256 - 189
+SIZE: Final = 32
+
+
+def new_secret(random: Callable[[int], bytes]) -> bytes:
+    return (int.from_bytes(random(SIZE)) % PRIME).to_bytes(SIZE)
+
+
+def split(secret: bytes, holders: Iterable[int], threshold: int, random: Callable[[int], bytes]) -> dict[int, bytes]:
+    """Return a share for each holder. Any `threshold` of them give the secret, and fewer say nothing about it."""
+    coefficients = [*(int.from_bytes(new_secret(random)) for _ in range(threshold - 1)), int.from_bytes(secret)]
+    shares = {}
+    for holder in holders:
+        value = 0
+        for coefficient in coefficients:
+            value = value * (holder + 1) + coefficient
+        shares[holder] = (value % PRIME).to_bytes(SIZE)
+    return shares
+
+
+def combine(shares: Mapping[int, bytes]) -> bytes:
+    """Return the secret of at least `threshold` shares, by holder."""
+    terms = (weight * int.from_bytes(share) for weight, share in zip(_lagrange(tuple(shares)), shares.values(), strict=True))
+    return (sum(terms) % PRIME).to_bytes(SIZE)
+
+
+@lru_cache(maxsize=1)
+def _lagrange(holders: tuple[int, ...]) -> list[int]:
+    return [prod(x + 1 for x in holders if x != own) * pow(prod(x - own for x in holders if x != own), -1, PRIME) % PRIME for own in holders]

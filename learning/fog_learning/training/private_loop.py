@@ -1,0 +1,43 @@
+"""The built-in loop under `privacy.dp` per row: its batches and gradients come from `dp_sgd`."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn.functional import cross_entropy
+
+from fog_learning.privacy.noise import Array, Mechanism
+from fog_learning.training.backends.tensors import TensorBackend
+from fog_learning.training.dp_sgd import noisy_gradients
+from fog_learning.training.local_loop import Gradients, Slope
+
+
+def private_slope(backend: TensorBackend, slot: int, mechanism: Mechanism) -> Slope:
+    """Return a slope that draws its own batches, and has no loss to report."""
+    job, module, rows, dice = (
+        backend.job,
+        backend.models.training(),
+        backend.rows.train(slot),
+        np.random.default_rng(list(sha256(mechanism.key.encode()).digest())),
+    )
+    weight = torch.tensor(job.train.class_weights).to(backend.device, backend.dtype) if isinstance(job.train.class_weights, tuple) else None
+    seeds: Array | None = None
+
+    def losses(batch: Array) -> Tensor:
+        x, y = rows.take(torch.from_numpy(batch), None if seeds is None else seeds[batch])
+        if job.regression:
+            return (module(x).reshape(len(x), -1) - y.reshape(len(x), -1)).square().mean(1)
+        return cross_entropy(module(x), y, weight, reduction="none", label_smoothing=job.train.label_smoothing or 0.0)
+
+    steps = noisy_gradients(module, losses, len(rows), mechanism)
+
+    def slope(x: Tensor, y: Tensor) -> tuple[Tensor, Gradients]:
+        nonlocal seeds
+        if job.data.image and job.data.image.augment:
+            seeds = dice.integers(2**31, size=len(rows))
+        return torch.zeros(()), [*next(steps)]
+
+    return slope

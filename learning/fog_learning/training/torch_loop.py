@@ -1,0 +1,79 @@
+"""The loop of a TorchLearner that was given a loss: one epoch, plain or with DP-SGD. Also runs in the user's environment."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from copy import copy
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
+
+from fog_common.errors import ConfigError
+
+Loss = Callable[[Any, Any], Any]
+
+
+def epoch(model: nn.Module, loader: Any, loss: Loss, optimizer: Any, scheduler: Any, mechanism: Sequence[Any] | None) -> float | None:
+    """Train, and return the mean loss of the batches; None with a mechanism, under which it stays private."""
+    losses = []
+    if mechanism is None:
+        for batch in loader:
+            optimizer.zero_grad()
+            (value := loss(*_forward(model, batch))).backward()
+            optimizer.step()
+            losses.append(value.item())
+    else:
+        _private_steps(model, loader, loss, optimizer, mechanism)
+    if scheduler is not None:
+        scheduler.step()
+    return sum(losses) / len(losses) if losses else None
+
+
+def poisson_schedule(model: nn.Module, loader: Any) -> tuple[float, int]:
+    """Return the sampling rate and the steps that stand for one epoch. ConfigError if DP-SGD cannot train this model on this loader."""
+    from fog_learning.training.dp_sgd import refuse_batch_norm, require_opacus
+
+    require_opacus()
+    refuse_batch_norm(model)
+    plain = isinstance(loader, DataLoader) and loader.batch_size and type(loader.sampler) in (RandomSampler, SequentialSampler)
+    if not plain or len(loader.sampler) != len(loader.dataset):
+        raise ConfigError(
+            "the node draws the batches itself, so train_loader must be a DataLoader with batch_size and without a sampler; choose rows with Subset"
+        )
+    return min(1.0, loader.batch_size / len(loader.dataset)), max(1, len(loader))
+
+
+def _private_steps(model: nn.Module, loader: Any, loss: Any, optimizer: Any, mechanism: Sequence[Any]) -> None:
+    from fog_learning.privacy.noise import Array, Mechanism
+    from fog_learning.training.dp_sgd import noisy_gradients
+
+    if by_row := type(loss).__module__ == nn.CrossEntropyLoss.__module__:  # the mean over one row would cancel its class weight
+        loss = copy(loss)
+        loss.reduction = "none"
+    items: dict[int, Any] = {}
+
+    def losses(rows: Array) -> Tensor:
+        items.update({row: loader.dataset[row] for row in rows.tolist() if row not in items})
+        outputs, targets = _forward(model, loader.collate_fn([items[row] for row in rows.tolist()]))
+        if by_row or len(rows) == 1:
+            return loss(outputs, targets).reshape(len(rows), -1).mean(1)
+        return torch.stack([loss(*pair) for pair in zip(outputs.split(1), targets.split(1), strict=True)])
+
+    parameters = [each for each in model.parameters() if each.requires_grad]
+    for gradients in noisy_gradients(model, losses, len(loader.dataset), Mechanism(*mechanism)):
+        for parameter, gradient in zip(parameters, gradients, strict=True):
+            parameter.grad = gradient
+        optimizer.step()
+        model.zero_grad()
+        items.clear()
+
+
+def _forward(model: nn.Module, batch: Any) -> tuple[Any, Tensor]:
+    """Return (outputs, targets)."""
+    if not isinstance(batch, tuple | list) or len(batch) != 2:
+        raise TypeError("with loss=, each batch must be a pair (inputs, targets); change the loader's collate_fn, or pass train=FUNCTION")
+    (inputs, targets), device = batch, next(model.parameters()).device
+    outputs = model(**{name: each.to(device) for name, each in inputs.items()}) if isinstance(inputs, Mapping) else model(inputs.to(device))
+    return outputs, targets.to(device)
