@@ -1,6 +1,6 @@
 """All figures, side by side in one run: a table here, bench/results/latest.json for machines.
 
-python -m bench [--rounds N] [--only rounds|sealing|fleet|workers|averaging|codecs|split|simulation|observability|movement|serving|cut|marl|learner|large|huge]
+python -m bench [--rounds N] [--only rounds|sealing|fleet|workers|averaging|codecs|split|simulation|observability|movement|serving|cut|marl|learner|large|huge|privacy]
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Any, Final
 from bench import compressing, learner, observability, sealing, sim_scale, teams, workers
 from bench.large import figures as large
 from bench.movement import scale
+from bench.privacy import figures as privacy
 from bench.serving import bars
 from fog_common.errors import FogError
 
@@ -48,6 +49,7 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
     **teams.BARS,
     **learner.BARS,
     **large.BARS,
+    **privacy.BARS,
 }
 
 
@@ -73,9 +75,10 @@ def main() -> int:
             "learner",
             "large",
             "huge",
+            "privacy",
         ),
         default=None,
-        help="a part: round time, the same with TLS and sealing, bytes and memory, workers, the op, the codecs, split training, the simulator, the cost of metrics, planning of data movement, serving, serving with a cut, a team in one process, a Learner beside its plain script; only on request: models of 25 M and 100 M parameters, one of 600 M",
+        help="a part: round time, the same with TLS and sealing, bytes and memory, workers, the op, the codecs, split training, the simulator, the cost of metrics, planning of data movement, serving, serving with a cut, a team in one process, a Learner beside its plain script; only on request: models of 25 M and 100 M parameters, one of 600 M, secure aggregation and differential privacy",
     )
     options = parser.parse_args()
     results: dict[str, Any] = {}
@@ -121,6 +124,8 @@ def main() -> int:
         results |= learner.measure()
     if options.only in ("large", "huge"):
         results |= large.measure() if options.only == "large" else large.measure_huge()
+    if options.only == "privacy":
+        results |= privacy.measure()
     about = {
         "machine": platform.machine(),
         "cores": os.cpu_count(),

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from itertools import count
+from itertools import chain, count
 from pathlib import Path
 from typing import Final
 
@@ -37,20 +37,20 @@ class DurableFolder:
         """Of all files but this object's spares."""
         return [name for name in os.listdir(self._path) if name not in self._spares]
 
-    def write(self, name: str, content: bytes | memoryview) -> None:
-        """The file appears whole or not at all; its name is durable after `sync`."""
-        if is_large(len(content)) and adopt(content, Path(self._path + name), 0o600):
+    def write(self, name: str, content: bytes | memoryview, head: bytes = b"") -> None:
+        """The file appears whole or not at all; its name is durable after `sync`. head: goes before the content."""
+        if not head and is_large(len(content)) and adopt(content, Path(self._path + name), 0o600):
             return
         temporary = self._path + (self._take_spare(len(content)) or f"{name}.part")
         fd = os.open(temporary, os.O_WRONLY | os.O_CREAT, 0o600)
         try:
-            for piece in pieces(content):
+            for piece in chain([head], pieces(content)):
                 done = 0
                 while done < len(piece):
                     done += os.write(fd, piece[done:])
                 self.written_bytes += done
-            if os.fstat(fd).st_size > len(content):
-                os.ftruncate(fd, len(content))
+            if os.fstat(fd).st_size > len(head) + len(content):
+                os.ftruncate(fd, len(head) + len(content))
             os.fdatasync(fd)
             os.rename(temporary, self._path + name)
         except OSError:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-import zlib
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from fog_agent.worker.folder import DurableFolder
+from fog_common.transfer.crc import crc32
 
 _ENTRY: Final = re.compile(r"(0|[1-9][0-9]*)\.entry")
 _CHECK_BYTES: Final = 4
@@ -35,14 +35,14 @@ class LogFolder:
         content = stored[_CHECK_BYTES:]
         return content if stored[:_CHECK_BYTES] == _check(number, content) else None
 
-    def append(self, number: int, content: bytes) -> bool:
+    def append(self, number: int, content: bytes | bytearray | memoryview) -> bool:
         try:
             folder = self._folder()
             if undone := [later for later in reversed(self._numbers()) if later >= number]:
                 for later in undone:
                     folder.remove(_name(later))
                 folder.sync()  # no power cut leaves an undone entry behind the new one
-            folder.write(_name(number), _check(number, content) + content)
+            folder.write(_name(number), memoryview(content), _check(number, content))
             folder.sync()
         except OSError:
             with suppress(OSError):
@@ -82,5 +82,5 @@ def _name(number: int) -> str:
     return f"{number}.entry"
 
 
-def _check(number: int, content: bytes) -> bytes:
-    return zlib.crc32(content, zlib.crc32(str(number).encode())).to_bytes(_CHECK_BYTES, "little")
+def _check(number: int, content: bytes | bytearray | memoryview) -> bytes:
+    return crc32(content, crc32(str(number).encode())).to_bytes(_CHECK_BYTES, "little")

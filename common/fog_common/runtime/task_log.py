@@ -17,7 +17,7 @@ class TaskLog(Protocol):
         """None if the entry is missing or damaged."""
         ...
 
-    def append(self, number: int, content: bytes) -> bool:
+    def append(self, number: int, content: bytes | bytearray | memoryview) -> bool:
         """Drop the entries from `number` (0 or more) on, then add this one durably. False if the disk refuses."""
         ...
 
@@ -43,7 +43,7 @@ class MemoryLog:
     def read(self, number: int) -> bytes | None:
         return self._entries.get(number)
 
-    def append(self, number: int, content: bytes) -> bool:
+    def append(self, number: int, content: bytes | bytearray | memoryview) -> bool:
         while self._entries and next(reversed(self._entries)) >= number:
             self._entries.popitem()
         if self._full():

@@ -15,7 +15,7 @@ def job_privacy(entry: Entry, closed: int = 0) -> JobPrivacy | UnsetType:
         return UNSET
     file, secure = entry.file, bool(entry.file.privacy.secure)
     if not (dp := file.privacy.dp):
-        return JobPrivacy(secure, simulated=bool(job.simulated))
+        return JobPrivacy(secure, simulated=bool(job.simulated)) if secure else UNSET
     spent, in_every_round = min(dp.epsilon, job.epsilon_spent or 0.0), file.participation is None and file.rounds is None
     if max(closed, entry.history.newest) >= job.rounds and (in_every_round or not spent):  # the result may overtake the last reports
         spent = dp.epsilon

@@ -101,7 +101,7 @@ def run(
         settings = replace(settings, runner=Runner(store, pool, fresh))
         for one in chosen:
             outcome, data = _perform(session, one, settings, typed, folder)
-            lines = _report(session, one, outcome, data, out or (Path(one.name) if gif and one.animated else None), gif)
+            lines = _report(session, one, outcome, data, out or (Path(one.name) if one.pictures or (gif and one.animated) else None), gif)
             if not session.out.json:
                 session.out.result(data, ["", *lines] if reports else lines)
             reports.append(data)

@@ -115,7 +115,7 @@ class Learners(Code):
     def privacy(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
         """Return the data sets that the Learner has asked for, and with `per_row` the schedule of its DP-SGD."""
         learner = self._learner(request)
-        schedule = self._call("privacy.dp", _with_our_loop(learner).poisson_schedule) if request["per_row"] else (1.0, 1)
+        schedule = self._call("DP-SGD", _with_our_loop(learner).poisson_schedule) if request["per_row"] else (1.0, 1)
         return {"schedule": schedule, "data": sorted(learner.context.asked)}, {}
 
     def evaluate(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:

@@ -20,7 +20,7 @@ from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile
 from fog_learning.privacy.ledger import spent
 from fog_learning.protocols.secure.messages import Attempt, KeyOffer, MaskRequest, RevealedShares, ShareRequest, threshold
-from fog_learning.protocols.secure.ops.member import load
+from fog_learning.protocols.secure.ops.member import load, saved_update
 from fog_sim.campaign.oracles import Verdict
 from fog_sim.campaign.vectors import TOLERANCE, VectorBook
 from fog_sim.standins.shares_ops import examples
@@ -114,7 +114,7 @@ class PrivacyBook(VectorBook):
             self._thresholds[slot, attempt] = threshold(len(request.group))
         elif isinstance(request, MaskRequest) and answer is None:
             sent = self.encode(outputs["masked"])
-            self._require(saved.masked == sent, f"{who} sends masked bytes that it has not saved")
+            self._require(saved.held and saved_update(inputs["log"]) == sent, f"{who} sends masked bytes that it has not saved")
             self._require(self._masked.setdefault(self._keys[slot, attempt], (sent, _change(inputs, inputs)))[0] == sent, f"{who} uses a mask twice")
         elif isinstance(answer, RevealedShares):
             self._require(saved.revealed == answer, f"{who} gives shares without saving its answer")

@@ -120,6 +120,14 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
         ),
         Experiment("marl-uav", "requests that UAVs serve, by how they learn together", "Chen et al. 2021", "marl_uav", short="uav", animated=True),
         Experiment("marl-agents", "2 to 6 UAVs: one agent for all, or one each", "Chen et al. 2021", "marl_agents"),
+        Experiment(
+            "leakage",
+            "images rebuilt from updates and from activations, with each defence",
+            "Geiping et al. 2020; He et al. 2019",
+            "leakage",
+            (("mnist",),),
+            pictures=True,
+        ),
         Experiment("split-inference", "latency, energy and bytes by cut and link", "Neurosurgeon", "split_inference", live=True),
     )
 }

@@ -114,6 +114,14 @@ class HeatMap(Struct, frozen=True):
         return self.pairs.title
 
 
+class Gallery(Struct, frozen=True):
+    name: str
+    """Part of the file's name."""
+    title: str
+    rows: Mapping[str, Sequence[bytes]]
+    """Label -> square images, one byte for each grey pixel."""
+
+
 class Animation(Struct, frozen=True):
     name: str
     """Part of the file's name."""
@@ -126,7 +134,7 @@ class Outcome(Struct, kw_only=True):
 
     rows: list[TableRow] = []
     tables: list[ResultTable] = []
-    plots: list[Plot | HeatMap] = []
+    plots: list[Plot | HeatMap | Gallery] = []
     animations: list[Animation] = []
     setting: dict[str, Any] = {}
     """Sizes, steps, rates and seeds of the run."""
@@ -153,6 +161,8 @@ class Experiment(Struct, frozen=True):
     """A further name by which it is run."""
     animated: bool = False
     """Its outcome has animations."""
+    pictures: bool = False
+    """Its pictures are the result, so they are written even if no folder is named."""
 
     def check(self, settings: ExperimentSettings) -> None:
         """ConfigError for missing data files, or a live run that does not exist."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from importlib.util import find_spec
-from math import isfinite
+from math import isfinite, isqrt
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +13,7 @@ import msgspec
 
 from fog_common.program.envelope import finite
 from fog_common.program.heat_map import draw_pairs
-from fog_sim.experiments.base import Experiment, HeatMap, Outcome, Plot, TableRow
+from fog_sim.experiments.base import Experiment, Gallery, HeatMap, Outcome, Plot, TableRow
 from fog_sim.runs.runner import FinishedRun
 
 if TYPE_CHECKING:
@@ -129,7 +129,7 @@ def write_partial(folder: Path, experiment: Experiment, command: str, runs: Sequ
     return file
 
 
-def draw(plot: Plot | HeatMap, file: Path) -> Path:
+def draw(plot: Plot | HeatMap | Gallery, file: Path) -> Path:
     """Draw a plot as PNG, without a display; returns the file."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
@@ -137,10 +137,22 @@ def draw(plot: Plot | HeatMap, file: Path) -> Path:
     picture = Figure(figsize=(7, 6 if isinstance(plot, HeatMap) else 4.5), layout="constrained")
     if isinstance(plot, HeatMap):
         draw_pairs(picture.add_subplot(), plot.pairs)
+    elif isinstance(plot, Gallery):
+        picture.set_size_inches(9, 0.6 + 0.5 * len(plot.rows))
+        _draw_gallery(picture.add_subplot(), plot)
     else:
         _draw_lines(picture.add_subplot(), plot)
     FigureCanvasAgg(picture).print_png(str(file))
     return file
+
+
+def _draw_gallery(axes: Axes, gallery: Gallery) -> None:
+    import numpy as np
+
+    grid = np.block([[np.frombuffer(image, np.uint8).reshape(isqrt(len(image)), -1) for image in row] for row in gallery.rows.values()])
+    side = len(grid) // len(gallery.rows)
+    axes.imshow(grid, cmap="gray", vmin=0, vmax=255, interpolation="nearest")
+    axes.set(title=gallery.title, xticks=[], yticks=range(side // 2, len(grid), side), yticklabels=list(gallery.rows))
 
 
 def _draw_lines(axes: Axes, plot: Plot) -> None:

@@ -64,22 +64,21 @@ class Encoding:
 
     def zeros(self) -> Arrays:
         values, buffers = (sum(self._like[name].size for name, own in self._vector.items() if own == vector) for vector in VECTORS)
-        return Arrays(
-            {VALUES: np.zeros(values, "<i4"), BUFFERS: np.zeros(buffers, "<i8"), METRICS: np.zeros(sum(self._digits.values()) // 8, np.uint8)}
-        )
+        sizes = {VALUES: ("<i4", values), BUFFERS: ("<i8", buffers), METRICS: ("u1", sum(self._digits.values()) // 8)}
+        return Arrays.packed({name: (np.dtype(kind), (size,)) for name, (kind, size) in sizes.items()})
 
     def encode(self, weights: Mapping[str, Array], update: OwnUpdate, dice: np.random.Generator) -> Arrays:
         """Rounds at random, so that the sum has no bias."""
-        encoded, cut = self.zeros(), 0
+        encoded, cut, dither = self.zeros(), 0, dice.random(min(BLOCK, sum(each.size for each in weights.values())))
         for name, vector, part, block in self._blocks(encoded):
-            new, old, bound = widened(weights[name].reshape(-1)[part]), widened(self._like[name].reshape(-1)[part]), self._bound[vector]
-            change = new - old
+            new, old, bound = weights[name].reshape(-1)[part], self._like[name].reshape(-1)[part], self._bound[vector]
+            change = np.subtract(new, old, dtype=np.float64) if vector == VALUES else widened(new) - widened(old)
             if not -bound <= change.min() <= change.max() <= bound:
                 change[new == old] = 0.0  # a buffer may hold infinity
                 cut += int(np.count_nonzero(np.abs(change) > bound))
                 np.clip(change, -bound, bound, out=change)
             change *= update.examples / self._scale.examples / self._step[vector]
-            change += dice.random(len(change), np.float32)
+            change += dither[: len(change)]
             block[:] = np.floor(change, out=change)
         digits, whole = {MEMBERS: 1, CUT: cut, **_sums(update)}, 0
         for name, bits in self._digits.items():

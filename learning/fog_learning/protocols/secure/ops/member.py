@@ -1,7 +1,8 @@
 """The op with which a member answers its head, and the only code that sees its secrets.
 
 They are in the task's log, which stays on this node and is never rewound. That keeps two of the four crash rules of ADR 66: an answer is on the
-disk before it leaves, and a repeated request gets the same answer or none.
+disk before it leaves, and a repeated request gets the same answer or none. Even entries of the log hold a Vault, and the odd one before
+it the masked update.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ from fog_learning.protocols.secure.ops.masks import GroupKeys, public_key
 from fog_learning.strategies.validation import require_fit
 
 ONLY_NONCE: Final = bytes(NONCE_BYTES)
+LOST: Final = "it no longer has its update or its keys"
 REOPENED: Final = (
     "it has already helped to unmask round {}, and a second sum could reveal an update. "
     "The newest checkpoint of {} and its replica were both lost; submit the job again"
@@ -65,8 +67,7 @@ class Vault(Struct, frozen=True):
     group: tuple[MemberKeys, ...] = ()
     sealed: SealedShares | None = None
     held: dict[int, bytes] = {}
-    """Owner -> share of its mask key + share of its seed."""
-    masked: memoryview = memoryview(b"")
+    """Owner -> share of its mask key + share of its seed. The member has them once it has masked its update."""
     counted: tuple[int, ...] = ()
     revealed: RevealedShares | None = None
 
@@ -90,44 +91,54 @@ def answer_head(backend: ArrayBackend, task: str, inputs: dict[str, Any], number
             vault = vault if vault.sealed else _with_shares(vault, request, secrets)
             outputs = {"result": vault.sealed}
         case MaskRequest():
-            if not vault.masked:
-                require_fit(weights := inputs.get("weights", {}), like := inputs.get("like", Arrays()))
-                encoding = Encoding(like, backend.untrained, request.scale, float(numbers["bound"]))
-                encoded = encoding.encode(weights, update, np.random.default_rng(int.from_bytes(secrets.random(16))))
-                vault = _with_masked(vault, request, encoded, secrets)
-            outputs = {"masked": Arrays.decode(vault.masked)}
+            if vault.held:
+                saved = saved_update(log)
+                return {"result": Declined(request.attempt, "lost", LOST)} if saved is None else {"masked": Arrays.decode(saved)}, {}
+            require_fit(weights := inputs.get("weights", {}), like := inputs.get("like", Arrays()))
+            encoding = Encoding(like, backend.untrained, request.scale, float(numbers["bound"]))
+            encoded = encoding.encode(weights, update, np.random.default_rng(int.from_bytes(secrets.random(16))))
+            vault = _with_masked(vault, request, encoded, secrets)
+            outputs = {"masked": encoded}
         case _:
             vault = vault if vault.revealed else _with_revealed(vault, request)
             if vault.counted != request.counted:
                 raise OpError("it has answered for another set of nodes, and a second answer would reveal an update")
             outputs = {"result": vault.revealed}
-    if vault is not before and not store(log, vault):
+    if vault is not before and not store(log, vault, outputs.get("masked")):
         return {"result": Declined(request.attempt, "busy", "it cannot write to its disk; free some space, and the job will continue")}, {}
     return outputs, {}
 
 
 def load(log: TaskLog) -> Vault:
     """An older entry never stands in for a damaged one, because it lacks an answer that may have left."""
-    content = log.read(numbers[-1]) if (numbers := log.numbers()) else None
+    content = log.read(_newest(log))
     return Vault() if content is None else msgspec.msgpack.decode(content, type=Vault)
 
 
-def store(log: TaskLog, vault: Vault) -> bool:
-    number = max(log.numbers(), default=-1) + 1
-    if stored := log.append(number, msgspec.msgpack.encode(vault)):
-        log.erase(number)
+def saved_update(log: TaskLog) -> bytes | None:
+    return log.read(_newest(log) - 1)
+
+
+def store(log: TaskLog, vault: Vault, masked: Arrays | None) -> bool:
+    number = _newest(log) + 2
+    if stored := (masked is None or log.append(number - 1, masked.encode())) and log.append(number, msgspec.msgpack.encode(vault)):
+        log.erase(number if masked is None else number - 1)
     return stored
+
+
+def _newest(log: TaskLog) -> int:
+    return max((number for number in log.numbers() if number % 2 == 0), default=0)
 
 
 def _refusal(vault: Vault, head: str, request: Request, update: OwnUpdate | None) -> Declined | None:
     attempt = request.attempt
     has_update = update is not None and update.round == attempt[0]
-    lost = Declined(attempt, "lost", "it no longer has its update or its keys")
+    lost = Declined(attempt, "lost", LOST)
     if (head, attempt) == (vault.head, vault.attempt):
         if vault.offer is None:  # it has revealed its shares, so any other request is a late copy
             return None if isinstance(request, UnmaskRequest) else Declined(attempt, "busy", "it is past this step")
         fits = has_update and update is not None and update.model == vault.offer.model
-        return lost if isinstance(request, MaskRequest) and not (vault.masked or fits) else None
+        return lost if isinstance(request, MaskRequest) and not (vault.held or fits) else None
     if not isinstance(request, KeyRequest):
         return lost
     if attempt[0] <= vault.opened:
@@ -189,7 +200,7 @@ def _with_masked(vault: Vault, request: MaskRequest, encoded: Arrays, secrets: N
         except InvalidTag:
             raise OpError(f"the shares of slot {owner} were altered") from None
     keys.apply([keys.own_mask(vault.seed, 1), *keys.pair_masks(slot, vault.mask_secret, held)], encoded)
-    return replace(vault, held=held, masked=memoryview(encoded.encode()), mask_secret=b"", share_secret=b"", seed=b"")
+    return replace(vault, held=held, mask_secret=b"", share_secret=b"", seed=b"")
 
 
 def _with_revealed(vault: Vault, request: UnmaskRequest) -> Vault:

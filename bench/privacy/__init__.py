@@ -1,0 +1,1 @@
+"""The costs of secure aggregation and of differential privacy: `python -m bench --only privacy`."""

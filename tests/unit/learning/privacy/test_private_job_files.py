@@ -1,0 +1,82 @@
+"""What `validate` and a node's policy refuse, with the key and the remedy."""
+
+import pytest
+import yaml
+
+from fog_agent.policy import Policy
+from fog_common.errors import ConfigError
+from fog_common.runtime.machine import Peer
+from fog_common.wire.messages import DesiredJob, Placement
+from fog_learning.core.job_reader import job_from
+from fog_learning.job.privacy import PrivacyBudget
+from fog_learning.job.sections import job_spec
+
+JOB = {"name": "job", "method": {"name": "fedavg"}, "model": {"name": "mlp"}}
+SECURE, ROW, NODE = ("privacy: {secure_aggregation: true}", "privacy: {dp: {epsilon: 3}}", "privacy: {dp: {epsilon: 3, unit: node}}")
+OWN = "data: {name: gait, local: true}"
+
+
+def spec(*parts):
+    return JOB | yaml.safe_load("\n".join(parts))
+
+
+@pytest.mark.parametrize(
+    ("privacy", "other", "key"),
+    [
+        (SECURE, "checkpoint: {every_s: 60}", "checkpoint.every_s"),
+        *((SECURE, f"aggregation: {rule}", "aggregation") for rule in ("median", "trimmed_mean", "krum", "clipped", "each")),
+        (SECURE, "compression: {up: float16}", "compression.up"),
+        (SECURE, "rounds: {mode: async, buffer: 3}", "rounds"),
+        (SECURE, "stragglers: {late: accept}", "stragglers.late"),
+        (SECURE, "participation: {count: 3, by: importance}", "participation.by"),
+        (SECURE, "participation: {count: 2}", "participation"),
+        (SECURE, "nodes: {count: 2}", "nodes"),
+        (SECURE, "data: {shared: {}}", "data.shared"),
+        (SECURE, "method: {name: gossip}", "method.name"),
+        (SECURE, "method: {name: fog, mode: d2d}", "method.mode"),
+        (SECURE, "method: {name: fog, period: 2}", "method.period"),
+        (SECURE, "method: {name: fog}\ncompression: {up: float16}", "compression"),
+        (ROW, "method: {name: fcddt}", "method.name"),
+        (ROW, "evaluation: {where: federated}", "evaluation.where"),
+        (ROW, OWN, "data.scale"),
+        (ROW, "data: {missing: mean}", "data.missing"),
+        (ROW, "train: {class_weights: balanced}", "train.class_weights"),
+        (NODE, "method: {name: fog}", "method.name"),
+        (NODE, "aggregation: median", "aggregation"),
+        (NODE, "checkpoint: {every_s: 60}", "checkpoint.every_s"),
+    ],
+)
+def test_conflicts_are_refused_with_a_reason_and_a_remedy(privacy, other, key):
+    with pytest.raises(ConfigError, match=rf"{key}: this does not go with privacy\..*, because .*; "):
+        job_from(spec(privacy, other))
+
+
+def test_a_job_without_the_defences_has_no_key_that_an_older_agent_would_refuse():
+    assert job_spec(job_from(spec("privacy: {secure_aggregation: false}")))["privacy"] == {"share_samples": False}
+
+
+def refusal(policy, node, *parts):
+    peers = (Peer("trainer-0", "trainer", 0, "pi", "home", "edge"), Peer("server", "server", -1, "cloud", "cloud", "cloud"))
+    return policy.refusal(node, DesiredJob("job", spec(*parts), Placement("job", 1, "server", peers)))
+
+
+def test_a_policy_can_demand_secure_aggregation():
+    policy = Policy(secure_aggregation=True)
+    assert "add `privacy: {secure_aggregation: true}`" in refusal(policy, "pi", ROW)
+    assert refusal(policy, "pi", SECURE) == refusal(policy, "cloud", ROW) == refusal(policy, "pi", "model: {registry: m}") == ""
+
+
+def test_a_data_set_with_a_budget_serves_only_private_training():
+    policy = Policy(privacy_budgets={"gait": PrivacyBudget(8)})
+    assert refusal(policy, "pi", OWN, ROW) == refusal(policy, "pi", SECURE) == policy.stats_refusal("ada", "other") == ""
+    ways = (
+        [OWN],
+        [OWN, NODE],
+        ["data: {name: gait}", ROW],
+        ["learner: {import: 'a:B'}"],
+        ["data: {public: {name: gait}}"],
+        ["data: {views: {a: {data: gait}}}"],
+        [OWN, "model: {registry: m}"],
+    )
+    for why in (*(refusal(policy, "pi", *parts) for parts in ways), refusal(policy, "cloud", OWN, ROW), policy.stats_refusal("ada", "gait")):
+        assert "gait has a privacy budget" in why
