@@ -65,6 +65,7 @@ nav:
           - how-to/flower.md
           - how-to/compress.md
           - how-to/large-models.md
+          - how-to/privacy.md
           - how-to/stragglers.md
           - how-to/manage-jobs.md
           - how-to/python.md
@@ -126,6 +127,7 @@ nav:
           - results/serving.md
           - results/photo-costs.md
           - results/large-models.md
+          - results/privacy.md
           - results/split-inference-costs.md
           - results/placement-accuracy.md
           - results/time-series.md
