@@ -14,6 +14,7 @@ from fog_common.runtime.machine import Command, Delivered, Event, Failed, Handle
 from fog_common.runtime.task_log import MemoryLog, TaskLog
 from fog_learning.core.array_backend import run_plain
 from fog_learning.core.arrays import Arrays
+from fog_learning.core.backend import OpResult
 from fog_learning.job.privacy import SecureAggregation
 from fog_learning.job.sections import Stragglers
 from fog_learning.privacy.secrets import NodeSecrets
@@ -50,7 +51,7 @@ class SecureSum:
         self.cpu_s: dict[str, float] = defaultdict(float)
         backend: Any = SimpleNamespace(untrained=buffers)
         rows = {row.name: row for row in OPS}
-        self.run_op = lambda op, task, inputs, numbers: run_plain(backend, rows[op], task, inputs, numbers)
+        self.run_op: Callable[..., OpResult] = lambda op, task, inputs, numbers: run_plain(backend, rows[op], task, inputs, numbers)
 
     def stored(self, value: Any) -> Handle:
         self.values[handle := Handle(str(len(self.values)))] = value

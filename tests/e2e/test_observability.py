@@ -25,6 +25,10 @@ NOT_HERE = {
     "fog_job_consensus_error": "fedavg has no averaging among neighbours",
     "fog_job_source_adds": "fedavg has one model for all nodes",
     "fog_job_source_share": "fedavg has one model for all nodes",
+    **dict.fromkeys(
+        ("fog_job_epsilon_spent", "fog_job_epsilon_limit", "fog_data_epsilon_spent", "fog_data_epsilon_budget"),
+        "the job is not private; test_privacy.py has one that is",
+    ),
     "fog_job_codec_nodes": "the job does not compress; test_dashboards.py has one that does",
     "fog_job_return": "fedavg has no agents that act; test_dashboards.py has a team",
     "fog_job_served_ratio": "fedavg has no agents that act; test_dashboards.py has a team",

@@ -5,7 +5,6 @@ import signal
 import urllib.request
 
 import numpy as np
-import pytest
 
 from e2e.conftest import Fleet
 from fog_agent.app import main
@@ -26,7 +25,6 @@ JOB = {
 }
 
 
-@pytest.mark.slow
 def test_a_budget_from_its_first_job_to_its_end(tmp_path, capsys):
     needs("mosquitto", find_mosquitto())
     rows = np.random.default_rng(0).normal(size=(400, 2))

@@ -44,7 +44,7 @@ class DurableFolder:
         temporary = self._path + (self._take_spare(len(content)) or f"{name}.part")
         fd = os.open(temporary, os.O_WRONLY | os.O_CREAT, 0o600)
         try:
-            for piece in chain([head], pieces(content)):
+            for piece in chain([memoryview(head)], pieces(content)):
                 done = 0
                 while done < len(piece):
                     done += os.write(fd, piece[done:])

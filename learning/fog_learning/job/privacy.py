@@ -35,7 +35,7 @@ class DifferentialPrivacy(Struct, frozen=True, forbid_unknown_fields=True):
     """What is protected. With `row`, each node adds noise to its own gradients (DP-SGD) and trusts nobody. With `node`, the server adds noise to the
     mean of the updates (DP-FedAvg), which protects all rows of a node together, but not from the server."""
     classes: Annotated[tuple[str | int, ...], Meta(max_length=10_000)] = ()
-    """With `data.local`, the names of all classes, in the order of the model's outputs. They are required unless the labels are numbers from 0,
+    """With `data.local`, the names of all classes, in any order. They are required unless the labels are numbers from 0,
     because a node may not tell which ones occur in its rows."""
 
 

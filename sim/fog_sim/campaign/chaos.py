@@ -337,7 +337,12 @@ LARGE_MODELS: Final = (
     *(replace(each, name=f"seldom-{each.name}", job={**each.job, "checkpoint": {"every_s": 20}}, large=True) for each in (STAR, UPWARDS, BUFFERED)),
 )
 MASKED: Final = {"privacy": {"secure_aggregation": True}}
-BRISK = Fleet(link=replace(SLOW.link, latency_s=0.1), node=NodeModel(op_overhead_s=0.25), cloud=NodeModel(op_overhead_s=0.1), spread=0.3)
+BRISK = Fleet(
+    link=LinkModel(up_bytes_s=1e5, down_bytes_s=1e5, latency_s=0.1),
+    node=NodeModel(op_overhead_s=0.25),
+    cloud=NodeModel(op_overhead_s=0.1),
+    spread=0.3,
+)
 SECURE_STAR = Scenario("secure-star", JOB | MASKED, (*uniform(4), CLOUD_2), BRISK, PrivacyBook)
 SECURE_TREE = replace(UPWARDS, name="secure-tree", job=TREE | MASKED | FEDERATED, book=PrivacyBook)
 HURRIED: Final = {"stragglers": {"quorum": 0.6}, "method": FEDOPT["method"], "compression": {"down": {"quantize": 8}}, **FEDERATED}

@@ -139,7 +139,7 @@ def test_the_preflight_tells_only_the_number_of_rows_and_holds_none_out(tmp_path
     for backend in (classes, numbers):
         assert backend.preflight() == []
         assert (backend.examples.rows, backend.examples.counts, backend.examples.moments, backend.classes.notes) == ({0: 50}, {}, None, ())
-    assert classes.classes.names == ("walk", "fall", "run") and classes.rows.train(0).y[:2].tolist() == [2, 0]
+    assert classes.classes.names == ("fall", "run", "walk") and classes.rows.train(0).y[:2].tolist() == [1, 2]
 
 
 def test_the_preflight_refuses_what_it_would_have_to_tell(tmp_path):
@@ -150,3 +150,22 @@ def test_the_preflight_refuses_what_it_would_have_to_tell(tmp_path):
     ):
         (problem,) = backend.preflight()
         assert why in problem and "walk" not in problem and "hall" not in problem
+
+
+@pytest.mark.parametrize("unit", ["row", "node"])
+def test_batch_norm_is_refused_before_training(unit):
+    job = job_from(
+        {
+            "name": "j",
+            "method": {"name": "fedavg"},
+            "model": {"import": "support.odd_modules:BatchNormed"},
+            "privacy": {"dp": {"epsilon": 3, "unit": unit}},
+        }
+    )
+    (problem,) = TorchBackend(job, {"t": 0}, 3, allow_models=["support.odd_modules"]).preflight()
+    assert "norm is a BatchNorm1d" in problem and "use GroupNorm" in problem
+
+
+def test_a_node_without_opacus_says_what_to_install(tmp_path, monkeypatch):
+    monkeypatch.setattr(dp_sgd, "find_spec", lambda name: None)
+    assert "foglearn[privacy]" in node(tmp_path).preflight()[0]

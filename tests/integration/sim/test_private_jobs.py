@@ -12,6 +12,9 @@ from fog_common.runtime.host_state import HostState
 from fog_common.sealing.primitives import PRIMITIVES
 from fog_common.sealing.sealer import Sealer
 from fog_common.wire import topics
+from fog_common.wire.api.verbs import FetchResult, ReadNode, StopJob
+from fog_common.wire.privacy import LedgerState
+from fog_coordinator.api.exporter import Exporter
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.job_reader import job_from
 from fog_learning.protocols.secure.channel import Abandoned, SecureServerChannel
@@ -196,3 +199,25 @@ def test_any_learner_can_be_masked_but_its_own_loop_cannot_be_private():
     assert [record.updates for record in foglearn.simulate(job | SECURE, allow_models=allowed).status.history] == [4, 4]
     with pytest.raises(ConfigError, match="runs its own training loop"):
         foglearn.simulate(job | chaos.NOISY, allow_models=allowed)
+
+
+def test_a_job_whose_shares_are_gone_for_good_can_be_stopped_with_its_last_model():
+    fleet = Fleet(3)
+    fleet.until("reveal")
+    assert "node-3" in fleet.suffer((0.0, "power_loss", "node-3", 1e6), seconds=90.0)["line"]
+    fleet.world.coordinator.ask(StopJob("chaos"))
+    assert fleet.suffer()["state"] == "finished" and fleet.world.coordinator.results["chaos"]
+
+
+def test_what_was_spent_reaches_the_status_the_result_the_node_and_prometheus():
+    fleet = Fleet(3)
+    fleet.world.run(fleet.world.submit(JOB | chaos.NOISY | {"train": {"rounds": 1000}}), 10.0)
+    fleet.world.nodes["node-1"].core.ledgers = (ledger := LedgerState("gait", "row", 2.5, 1e-5, 1, 8.0),)
+    coordinator = fleet.world.coordinator
+    coordinator.ask(StopJob("chaos"))
+    shown = fleet.suffer()["privacy"]["epsilon_spent"]
+    assert 0 < shown < 1 and coordinator.ask(FetchResult("chaos")).model.privacy.epsilon_spent == shown
+    assert coordinator.ask(ReadNode("node-1")).ledgers == (ledger,)
+    samples = Exporter(coordinator.core).collect(fleet.world.kernel.now, connected=True, rejected={})
+    names = ("job_epsilon_spent", "job_epsilon_limit", "data_epsilon_spent", "data_epsilon_budget")
+    assert [value for name in names for _, value in samples[f"fog_{name}"]] == [shown, 3, 2.5, 8]

@@ -17,8 +17,8 @@ NODE_BYTES: Final = 500_000
 """Memory of a server for each update that waits in a file."""
 MIXING_COPIES: Final = 12
 """Of a node that averages with two neighbours: their values and its own, in float64, for two turns."""
-MASKING_COPIES, UNMASKING_COPIES, NOISE_COPIES = 5, 3, 5
-"""What `privacy` adds: at a trainer that masks, at the task that averages, and at a trainer with DP-SGD."""
+MASKING_COPIES, UNMASKING_COPIES, NOISE_COPIES = 2.5, 1.5, 8
+"""What `privacy` adds: at a trainer that masks, at the task that unmasks, and wherever noise is added."""
 CHECKPOINTS: Final = 3
 """On a disk at a time: the two that are kept, and the one that is being written."""
 _MOMENTS: Final = {"momentum": 1, "adam": 2, "yogi": 2}
@@ -45,7 +45,8 @@ def training_copies(job: JobFile, spec: ModelSpec) -> float:
 
 def averaging_copies(job: JobFile, spec: ModelSpec, updates: int = 0, root: bool = True) -> float:
     """Of a task that averages plain updates: the sum in float64 and the next model. The root has its optimiser and evaluation, too."""
-    copies = 3 + MARGIN + UNMASKING_COPIES * bool(job.privacy.final_rounds) + updates * NODE_BYTES / large_bytes(job, spec)
+    private = UNMASKING_COPIES * bool(job.privacy.secure) + NOISE_COPIES * bool(job.privacy.per_node)
+    copies = 3 + MARGIN + private + updates * NODE_BYTES / large_bytes(job, spec)
     if not root:
         return copies
     moments = _moments(job)

@@ -95,6 +95,7 @@ def _of_dp(job: JobFile, method: Method, dp: DifferentialPrivacy) -> Iterator[Co
         "evaluation.where",
         "metrics of the nodes' rows would get no noise; evaluate centrally on public rows, or set none",
     )
+    yield job.learner and job.evaluation.by == "data_node", "evaluation.by", "metrics of that node's rows would get no noise; remove the key"
     constant = job.learner is not UNSET or (entry is not None and entry.scale is not None) or job.model.get("name") == "pretrained"
     yield data.scale == "per_node" or (data.scale == "shared" and not constant), "data.scale", MEASURED_SCALE
     yield data.missing == "mean", "data.missing", "the means of the columns would get no noise; give a number"

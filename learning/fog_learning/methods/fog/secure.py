@@ -7,7 +7,7 @@ from typing import Self
 from msgspec.structs import asdict, replace
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import Command, Delivered, Event, Machine, Save
+from fog_common.runtime.machine import Command, Delivered, Event, Joined, Machine, Save
 from fog_learning.job.privacy import SMALLEST_GROUP, SecureAggregation
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fog.aggregator import Aggregator
@@ -62,6 +62,8 @@ class SecureAggregator(Aggregator, kw_only=True):
     def _react(self, event: Event, now: float) -> list[Command]:
         self.head.label = self.saved + 1
         commands = self._after(self.head.handle(event, now), now) if self.head.secure.concerns(event) else super()._react(event, now)
+        if isinstance(event, Joined) and event.peer.parent != self.me and self.head.secure.named:  # it has moved, and may still hold shares
+            commands += self.head.secure.joined(event.peer.task)
         self.saved = max([self.saved, *(command.label for command in commands if isinstance(command, Save))])
         return commands
 

@@ -43,6 +43,8 @@ LABELS = {
     "model",
     "stage",
     "codec",
+    "data",
+    "unit",
 }
 UNITS = ("_seconds", "_bytes", "_joules", "_grams", "_watts", "_celsius", "_ratio", "_bytes_per_second", "_timestamp_seconds")
 

@@ -23,7 +23,9 @@ from fog_learning.core.registry import METHODS
 from support.reports import GAUGES, MeasuringNode, beat, profile
 from support.stand_ins import World
 
-NODE_METRICS = [metric.name for metric in METRICS if metric.labels[:2] == ("node", "site") and metric.name != "fog_node_stopped"]
+PRIVACY = [metric.name for metric in METRICS if "_epsilon_" in metric.name]
+"""test_private_jobs.py has a job and a node with these."""
+NODE_METRICS = [metric.name for metric in METRICS if metric.labels[:2] == ("node", "site") and metric.name not in ("fog_node_stopped", *PRIVACY)]
 
 
 def collected(exporter: Exporter, now: float, **options: Any) -> dict[str, dict[tuple[str, ...], float]]:
@@ -84,7 +86,7 @@ def test_every_metric_of_the_table_is_exported():
     assert samples["fog_job_headline"] == {("digits", "accuracy"): 0.03, ("digits", "loss"): 1 / 3, **added}
     assert {name for metric in METRICS for name in samples if name.startswith(metric.name)} == samples.keys()
     missing = [metric.name for metric in METRICS if not samples.get(metric.name) and not samples.get(f"{metric.name}_bucket")]
-    assert missing == [metric.name for metric in SERVING]
+    assert missing == [*PRIVACY, *(metric.name for metric in SERVING)]
     assert samples["fog_job_stragglers"] == {("digits",): 1.0}
     assert samples["fog_job_staleness_rounds"] == {("digits",): 1.0}  # as the root measured it
     assert samples["fog_job_codec_nodes"] == {("digits", "ternary 0.01", "time"): 2.0}
