@@ -26,7 +26,7 @@ from fog_agent.node.state import StateDir
 from fog_agent.process.workers import Workers
 from fog_agent.supervisor import AgentLimits
 from fog_common.errors import ConfigError, FogError
-from fog_common.program import guard, streams
+from fog_common.program import envelope, guard, streams
 from fog_common.program.errand import PROMPT_S
 from fog_common.program.inbox import Inbox, stop_on_signals
 from fog_common.program.logs import log_to_stderr
@@ -139,9 +139,11 @@ def _ledger(arguments: argparse.Namespace) -> int:
         config = replace(config, state_dir="/var/lib/foglearn-agent")  # the unit's StateDirectory
     ledgers.create(config, arguments.create)
     states = ledgers.LedgerWatch(config, state_dir(config)).states()
+    if problems := [state.problem for state in states if state.problem]:
+        raise ConfigError("; ".join(problems))
     lines = [f"privacy ledgers in {state_dir(config) / 'ledgers'}:", *([f"  {state.text}" for state in states] or ["  none"])]
-    print(msgspec.json.encode({"ledgers": states}).decode() if arguments.json else "\n".join(lines))  # noqa: T201
-    return 2 if any(state.problem for state in states) else 0
+    print(envelope.ok({"ledgers": msgspec.to_builtins(states)}) if arguments.json else "\n".join(lines))  # noqa: T201
+    return 0
 
 
 def _join(arguments: argparse.Namespace) -> int:

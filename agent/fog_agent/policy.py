@@ -30,13 +30,13 @@ from msgspec.structs import replace
 from fog_agent.module_trust import ModuleTrust
 from fog_common.errors import ConfigError
 from fog_common.ids import Id
+from fog_common.privacy.budget import PrivacyBudget
 from fog_common.runtime.peers import groups_on
 from fog_common.wire.consent import RowPolicies, RowPolicy, RowTerms, Sharer, Statistic, request_refusal, row_refusal
 from fog_common.wire.messages import DesiredJob
 from fog_common.wire.modules import pinned_modules
 from fog_common.wire.projects import STRATEGY_BARRED, job_projects
 from fog_common.wire.text import printable
-from fog_learning.job.privacy import PrivacyBudget
 
 Pattern = Annotated[str, Meta(pattern=r"^[a-z0-9*-]{1,32}\Z", description="a job name, in which * matches any characters")]
 Most = Annotated[float, Meta(gt=0, le=1e18)]

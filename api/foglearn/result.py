@@ -37,6 +37,7 @@ class Result:
         metrics: The metrics of this model.
         digest: The digest of the weights; '' if the nodes share none.
         version: NAME:N of the job's last model in the registry; '' if it is not there.
+        privacy: The job's defences, with `epsilon_spent` and `delta`; None if it had neither.
     """
 
     def __init__(self, body: JobResult, read: Callable[[str], memoryview], project: str = "") -> None:
@@ -44,6 +45,7 @@ class Result:
         digests = [body.digest, *(model.digest for model in body.status.own_models if not body.round)]
         self._body, self._project, self._files = body, project, {digest: read(digest) for digest in set(digests) if digest}
         self.job, self.metrics, self.digest, self.version = body.job, body.numbers, body.digest, body.status.version
+        self.privacy = body.status.privacy or None
 
     def __repr__(self) -> str:
         return f"Result({self.job!r}, metrics={self.metrics})"

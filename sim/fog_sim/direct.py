@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from fog_agent.worker.hosting import grouped
 from fog_common.errors import JobFailed
+from fog_common.privacy.ledger import MemoryLedgers
 from fog_common.runtime.consent_gate import MayMove
 from fog_common.runtime.machine import (
     Blob,
@@ -45,7 +46,6 @@ from fog_common.wire.text import listed
 from fog_learning.core.backend import Backend, OpRunner
 from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile
-from fog_learning.privacy.ledger import MemoryLedgers
 from fog_learning.privacy.secrets import NodeSecrets
 
 OP_S: Final = 0.001

@@ -6,12 +6,12 @@ from collections.abc import Callable
 
 from fog_common.errors import WireError
 from fog_common.files.store import MemoryFiles
+from fog_common.privacy.ledger import MemoryLedgers
 from fog_common.runtime.checkpoint_index import CheckpointIndex, kept
 from fog_common.runtime.checkpoints import Record
 from fog_common.runtime.task_log import MemoryLog
 from fog_common.wire.held import JobEnd
 from fog_common.wire.messages import DesiredJob
-from fog_learning.privacy.ledger import MemoryLedgers
 
 
 class SimDisk:

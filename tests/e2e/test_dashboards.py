@@ -10,6 +10,7 @@ import pytest
 import yaml
 
 from e2e.conftest import Fleet
+from fog_agent.app import main as agent
 from fog_common.bus.base import Connected
 from fog_common.bus.mqtt import MqttBus
 from fog_common.config import read
@@ -69,12 +70,14 @@ def without_data(server: Prometheus, wanted: list[Asked], patience_s: float) -> 
 def test_every_panel_has_data_of_a_fleet_that_learns(tmp_path: Path):
     needs("mosquitto", find_mosquitto())
     options = {"energy": {"reader": "model", "gco2_per_kwh": 380}}
+    options |= {"datasets": {"gait": str(tmp_path / "gait")}, "policy": {"privacy_budgets": {"gait": {"epsilon": 8}}}}
     with (
         Fleet(tmp_path, 3, broker="mosquitto", backend="torch", agent_options=options) as fleet,
         fleet.client() as client,
         shipped(tmp_path, fleet.metrics_port) as server,
     ):
         fleet.wait_for_nodes(client, 4)
+        assert agent(["ledger", "--config", str(tmp_path / "agent-1.yaml"), "--create", "gait"]) == 0
         say_nonsense(fleet)
         asked = [one for one in queries() if one.dashboard != "serving" and not metric_names(one.expression) & SENSORS]
         first = client.request("job.submit", spec=job("digits", compression={"up": "auto"}))["job"]
@@ -82,7 +85,7 @@ def test_every_panel_has_data_of_a_fleet_that_learns(tmp_path: Path):
         left = without_data(server, asked, 25.0)
         seen = {series["metric"]["__name__"] for series in server.query('{__name__=~"fog_.*"}')}
         client.request("job.cancel", job=first)
-        second = client.request("job.submit", spec=job("ring", **GOSSIP))["job"]
+        second = client.request("job.submit", spec=job("ring", **GOSSIP, privacy={"dp": {"epsilon": 1000}}))["job"]
         fleet.in_round(client, second, 3)
         of_sources = [one for one in left if "fog_job_source" in one.expression]
         of_teams = [one for one in left if metric_names(one.expression) & OF_TEAMS]

@@ -8,9 +8,9 @@ import numpy as np
 
 from e2e.conftest import Fleet
 from fog_agent.app import main
+from fog_common.privacy.ledger import LedgerFolder, spent
 from fog_common.wire.api.states import ENDED
 from fog_common.wire.api.verbs import FetchResult, ReadJob, ReadModel, ReadNode, SubmitJob
-from fog_learning.privacy.ledger import LedgerFolder, spent
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.following import poll
 from support.broker import needs

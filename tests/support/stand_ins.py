@@ -77,7 +77,9 @@ class StandIn:
 
     @property
     def profile(self) -> Profile:
-        return Profile(tier=self.tier, site=self.site, cores=4, memory_bytes=1 << 30, memory_free_bytes=1 << 29, torch=True, onnx=True)
+        return Profile(
+            tier=self.tier, site=self.site, cores=4, memory_bytes=1 << 30, memory_free_bytes=1 << 29, torch=True, onnx=True, privacy="real"
+        )
 
     def boot(self, now: float) -> list[Control]:
         self.up, self.born, self.desired = True, now, 0

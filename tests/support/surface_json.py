@@ -46,6 +46,7 @@ FILES: Final = {
     "rows.csv": "1,2,3,4\n",
     "digit.json": json.dumps([[0] * 64]),
     "gate.onnx": "standin",
+    "budget.yaml": "node: pi-1\nstate_dir: agent\npolicy: {privacy_budgets: {gait: {epsilon: 8}}}\n",
     "gait.py": "class Net: ...\n",
     "agent.yaml": "node: pi-1\nstate_dir: agent\nbackend: standin\nenergy: {reader: model}\n",
 }
@@ -253,6 +254,7 @@ def local(operator: Operator) -> None:
     operator.type("examples bundled", "docs", "docs tls", "new mine --template sklearn", "paper list", "paper run fcddt-table4")
     for name, run in {
         "fog-agent check": lambda: agent.main(["check", "--config", "agent.yaml", "--json"]),
+        "fog-agent ledger": lambda: agent.main(["ledger", "--config", "budget.yaml", "--create", "gait", "--json"]),
         "fog-coordinator check": lambda: coordinator._run(["check", "--state-dir", "coordinator", "--json"]),
     }.items():
         operator.add(name, set(value_keys(operator.data(run, name))))

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from fog_agent.config import AgentConfig, datasets, state_dir
 from fog_common.errors import ConfigError
+from fog_common.privacy.ledger import LedgerFolder
 from fog_common.wire.privacy import LedgerState
-from fog_learning.privacy.ledger import LedgerFolder
 
 
 class LedgerWatch:

@@ -9,9 +9,9 @@ from fog_agent.module_trust import ModuleTrust
 from fog_common.bus.base import BrokerConfig
 from fog_common.energy.model import EnergyConfig, PowerModel
 from fog_common.identity.config import IdentityConfig
+from fog_common.privacy.budget import PrivacyBudget
 from fog_common.wire.consent import RowPolicies, Statistic
 from fog_common.wire.messages import DesiredJob, WorkerState
-from fog_learning.job.privacy import PrivacyBudget
 
 
 class WorkerSetup(Struct, frozen=True, tag="setup"):

@@ -310,9 +310,9 @@ class Worker:
         if problems := hosting.preflight(job, backend, {peer.role for peer in desired.placement.tasks if peer.node == setup.node}):
             return problems
         if job.privacy.protects:
+            from fog_common.privacy.ledger import LedgerFolder
             from fog_common.sealing.processor import has_aes
             from fog_learning.privacy.guard import PrivacyGuard
-            from fog_learning.privacy.ledger import LedgerFolder
 
             (own, slots), secrets = hosting.slots_of(desired, setup.node), self.core.secrets(os.urandom, has_aes())
             self._guard = PrivacyGuard(job, backend, slots, secrets, self._store.log, LedgerFolder(Path(setup.state_dir)), setup.privacy_budgets)

@@ -7,15 +7,12 @@ from typing import Annotated, Final, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import force_setattr
 
+from fog_common.privacy.budget import DELTA, Delta, Epsilon
 from fog_common.wire.consent import Sharing
 
 SMALLEST_GROUP: Final = 3
 """Of secure aggregation. Each of two nodes could subtract its own update from the sum."""
 LARGEST_GROUP: Final = 32
-DELTA: Final = 1e-5
-
-Epsilon = Annotated[float, Meta(ge=0.1, le=1e6)]
-Delta = Annotated[float, Meta(ge=1e-12, le=0.01)]
 
 
 class SecureAggregation(Struct, frozen=True, forbid_unknown_fields=True):
@@ -37,15 +34,6 @@ class DifferentialPrivacy(Struct, frozen=True, forbid_unknown_fields=True):
     classes: Annotated[tuple[str | int, ...], Meta(max_length=10_000)] = ()
     """With `data.local`, the names of all classes, in any order. They are required unless the labels are numbers from 0,
     because a node may not tell which ones occur in its rows."""
-
-
-class PrivacyBudget(Struct, frozen=True, forbid_unknown_fields=True):
-    """In an agent's policy: what all jobs together may spend of one data set."""
-
-    epsilon: Epsilon
-    """The limit on the privacy loss ε of each row."""
-    delta: Delta = DELTA
-    """The δ at which ε is computed."""
 
 
 class Privacy(Struct, frozen=True, forbid_unknown_fields=True):

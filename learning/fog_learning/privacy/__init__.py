@@ -1,5 +1,5 @@
 """What a node does to protect its data, whatever the method. Start with `guard`, through which the ops of a private job run.
 
-`accountant` turns noise into ε, `ledger` records it, and `noise` draws it. DP-SGD itself is `fog_learning.training.dp_sgd`, and secure aggregation
-is `fog_learning.protocols.secure`.
+`noise` has the secret random numbers. The ledger is in `fog_common.privacy`, DP-SGD in `training.dp_sgd`, and secure aggregation in
+`protocols.secure`.
 """

@@ -12,14 +12,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.errors import FogError, OpError, Refused
+from fog_common.privacy.accountant import noise_multiplier
+from fog_common.privacy.budget import PrivacyBudget
+from fog_common.privacy.ledger import Entry, Ledgers, missing, spent
 from fog_common.runtime.task_log import TaskLog
 from fog_common.wire.privacy import EPSILON_SPENT
 from fog_learning.core.backend import Backend, OpResult
 from fog_learning.core.registry import method_of
-from fog_learning.job.privacy import DifferentialPrivacy, PrivacyBudget
+from fog_learning.job.privacy import DifferentialPrivacy
 from fog_learning.job.sections import JobFile
-from fog_learning.privacy.accountant import noise_multiplier
-from fog_learning.privacy.ledger import Entry, Ledgers, missing, spent
 from fog_learning.privacy.noise import Mechanism, SecretStream
 from fog_learning.privacy.secrets import NodeSecrets
 from fog_learning.strategies.private import PrivateMean

@@ -14,11 +14,11 @@ from typing import Any
 
 import numpy as np
 
+from fog_common.privacy.ledger import spent
 from fog_common.runtime.checkpoints import Record
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile
-from fog_learning.privacy.ledger import spent
 from fog_learning.protocols.secure.messages import Attempt, KeyOffer, MaskRequest, RevealedShares, ShareRequest, threshold
 from fog_learning.protocols.secure.ops.member import load, saved_update
 from fog_sim.campaign.oracles import Verdict

@@ -12,6 +12,7 @@ from msgspec import Struct
 from msgspec.structs import asdict
 from torch import Tensor
 
+from fog_common.privacy.ledger import MemoryLedgers
 from fog_common.runtime.task_log import MemoryLog
 from fog_learning.compression.codecs.activations import decode_rows, encode_rows
 from fog_learning.core.arrays import Arrays
@@ -19,7 +20,6 @@ from fog_learning.core.job_reader import job_from
 from fog_learning.core.torch_weights import as_arrays, as_weights
 from fog_learning.job.scheme import Scheme
 from fog_learning.privacy.guard import PrivacyGuard
-from fog_learning.privacy.ledger import MemoryLedgers
 from fog_learning.privacy.secrets import NodeSecrets
 from fog_learning.protocols.secure.channel import Opened
 from fog_learning.protocols.secure.messages import MaskedUpdate

@@ -9,8 +9,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import foglearn
 from fog_common.errors import ConfigError
+from fog_common.privacy.accountant import ORDERS, Charge, epsilon
 from fog_learning.core.job_reader import job_from
-from fog_learning.privacy.accountant import ORDERS, Charge, epsilon
 from fog_learning.privacy.noise import Mechanism
 from fog_learning.training import dp_sgd
 from fog_learning.training.backends.torch import TorchBackend

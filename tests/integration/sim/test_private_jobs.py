@@ -196,7 +196,8 @@ def test_a_secure_job_has_the_model_and_the_metrics_of_a_plain_one(sections):
 
 def test_any_learner_can_be_masked_but_its_own_loop_cannot_be_private():
     job, allowed = chaos.UNEVALUATED | {"train": {"rounds": 2}}, ["fog_sim.campaign.traced"]
-    assert [record.updates for record in foglearn.simulate(job | SECURE, allow_models=allowed).status.history] == [4, 4]
+    run = foglearn.simulate(job | SECURE, allow_models=allowed)
+    assert [record.updates for record in run.status.history] == [4, 4] and run.result().privacy.secure_aggregation
     with pytest.raises(ConfigError, match="runs its own training loop"):
         foglearn.simulate(job | chaos.NOISY, allow_models=allowed)
 

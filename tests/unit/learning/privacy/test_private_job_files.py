@@ -5,10 +5,10 @@ import yaml
 
 from fog_agent.policy import Policy
 from fog_common.errors import ConfigError
+from fog_common.privacy.budget import PrivacyBudget
 from fog_common.runtime.machine import Peer
 from fog_common.wire.messages import DesiredJob, Placement
 from fog_learning.core.job_reader import job_from
-from fog_learning.job.privacy import PrivacyBudget
 from fog_learning.job.sections import job_spec
 
 JOB = {"name": "job", "method": {"name": "fedavg"}, "model": {"name": "mlp"}}
