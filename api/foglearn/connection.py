@@ -167,6 +167,7 @@ class Fleet:
         tier: str | Iterable[str] = (),
         site: str | Iterable[str] = (),
         nodes: str | Iterable[str] = (),
+        labels: Mapping[str, str] | None = None,
         precision: str = "float32",
         name: str | None = None,
         changes: Mapping[str, Any] | None = None,
@@ -179,6 +180,7 @@ class Fleet:
             tier: The tiers whose nodes serve; by default thing and edge.
             site: Only nodes of these sites.
             nodes: The nodes by name, in place of `tier`.
+            labels: Only nodes with all of these labels.
             precision: float32, float16 or int8. A node exports the version first if it has to.
             name: The job's name; by default serve-NAME.
             changes: Further keys of the serving job, such as `{"method.cut": "auto"}`.
@@ -195,7 +197,8 @@ class Fleet:
         if tier and nodes:
             raise ConfigError("nodes= names the nodes, whatever their tier; leave tier= out")
         chosen = {"tier": tier, "site": site, "names": nodes}
-        select = {key: [value] if isinstance(value, str) else list(value) for key, value in chosen.items() if value}
+        select: dict[str, Any] = {key: [value] if isinstance(value, str) else list(value) for key, value in chosen.items() if value}
+        select |= {"labels": labels} if labels else {}
         job = submission.serving_job(model) | ({"nodes": {"select": select}} if select else {})
         job["model"]["precision"] = precision
         submitted = submission.start_serving(self._client, self._spec(job, name, changes), at_most_s=timeout)

@@ -9,6 +9,7 @@ Where each format is marked and converted:
 - the journal (row `format` of the table `meta`): fog_coordinator/state/migrations.py
 - results (`foglearn_format`): fog_learning/serving/results/result_file.py
 - records of the registry: fog_coordinator/models/records.py
+- backups (`format` in backup.json, numbered on their own): fog_coordinator/shell/backup.py
 """
 
 from __future__ import annotations

@@ -363,6 +363,14 @@ class Core:
             self._fleet_state.out.write(node.row())
             self._watchdog.node_came(now, node)
 
+    def label(self, now: float, name: str, labels: dict[str, str]) -> None:
+        """Replace the operators' labels of a node."""
+        self._story.add(now, "record", name, text=f"labels {', '.join(labels)}")
+        self._fleet_state.out.write(self.registry.records.put_labels(name, labels))
+        if (node := self.registry.get(name)) is not None:
+            node.given_labels = labels
+            self._watchdog.node_came(now, node)
+
     def revoke(self, now: float, name: str, operator: str) -> None:
         self._story.add(now, "revoke", name)
         revoking.revoke(now, name, operator, self._fleet_state, self._watchdog)

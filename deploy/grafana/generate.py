@@ -150,8 +150,25 @@ def fleet() -> Json:
             ),
             table(
                 "Coordinator",
-                {"version": ("max by (instance, version) (fog_build_info)", ""), "up for": ("time() - fog_coordinator_start_timestamp_seconds", "s")},
+                {
+                    "version": ("max by (instance, version) (fog_build_info)", ""),
+                    "up for": ("time() - fog_coordinator_start_timestamp_seconds", "s"),
+                    "stores": ("fog_coordinator_storage_up", "bool_yes_no"),
+                    "free disk": ("fog_coordinator_disk_free_bytes", "bytes"),
+                },
                 by="instance",
+            ),
+            series(
+                "Clocks",
+                "s",
+                ("fog_coordinator_clock_timestamp_seconds - timestamp(fog_coordinator_clock_timestamp_seconds)", "coordinator"),
+                ("max(abs(fog_clock_lead_seconds)) or vector(0)", "worst node"),
+                about="The coordinator against Prometheus, and the nodes against the coordinator.",
+            ),
+            series(
+                "Certificates that end within 30 days",
+                "short",
+                ("count(fog_certificate_end_timestamp_seconds - time() < 30 * 86400) or vector(0)", "certificates"),
             ),
         ],
     )

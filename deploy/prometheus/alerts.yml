@@ -27,6 +27,54 @@ groups:
           summary: 'Node {{ $labels.node }} ({{ $labels.site }}) is gone.'
           description: 'It sends no heartbeats. `fogctl node show {{ $labels.node }}` shows since when and why.'
 
+      - alert: FogJournalFailing
+        expr: fog_coordinator_storage_up == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The coordinator cannot write its journal or store a result.'
+          description: 'Running jobs continue, but may not be able to move or end. `fogctl doctor` names the cause.'
+
+      - alert: FogCoordinatorDiskFull
+        expr: fog_coordinator_disk_free_bytes < 2^30
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The coordinator has less than 1 GiB of free disk.'
+          description: 'Free some space, for example with `fogctl job rm` and `fogctl model rm`.'
+
+      - alert: FogNodeDiskFull
+        expr: fog_node_disk_free_bytes < 2^29
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Node {{ $labels.node }} has less than 512 MiB of free disk.'
+          description: 'A full disk takes neither checkpoints nor models. Free some space there, or drain the node.'
+
+      - alert: FogCertificateEnding
+        expr: fog_certificate_end_timestamp_seconds - time() < 30 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The certificate of {{ $labels.holder }} ends within 30 days, or has ended.'
+          description: 'A node must be online to renew its certificate. `fogctl doctor` says what to do.'
+
+      - alert: FogNodeClockWrong
+        expr: abs(fog_clock_lead_seconds) > 60
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The clocks of {{ $labels.node }} and the coordinator differ by over a minute.'
+          description: 'Check `timedatectl` on both. A clock that is far off makes certificates look invalid.'
+
+      - alert: FogCoordinatorClockWrong
+        expr: abs(fog_coordinator_clock_timestamp_seconds - timestamp(fog_coordinator_clock_timestamp_seconds)) > 60
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The clocks of the coordinator and Prometheus differ by over a minute.'
+          description: 'Check `timedatectl` on both. The coordinator dates new certificates by its clock.'
+
       - alert: FogJobStalled
         # ten times the last round, and five minutes at least
         expr: |

@@ -240,3 +240,62 @@ tests:
           {labels: 'job_plane:fog_job_bytes:rate1m{job="digits",plane="cast"}', value: 200}]}
       - {expr: 'node:fog_node_power:watts', eval_time: 4m, exp_samples: [{labels: 'node:fog_node_power:watts{node="pi-1",site="home"}', value: 5}]}
       - {expr: 'job:fog_wire_overhead:ratio', eval_time: 4m, exp_samples: [{labels: 'job:fog_wire_overhead:ratio{job="digits"}', value: 1.125}]}
+
+  - name: disks, journal, certificates and clocks go wrong after ten minutes
+    interval: 1m
+    input_series:
+      - {series: 'fog_coordinator_storage_up{fleet="a"}', values: '1x9 0x30'}
+      - {series: 'fog_coordinator_disk_free_bytes{fleet="a"}', values: '2e9x9 1e9x30'}
+      - {series: 'fog_node_disk_free_bytes{node="a"}', values: '6e8x9 5e8x30'}
+      - {series: 'fog_certificate_end_timestamp_seconds{holder="a"}', values: '2592600x40'}
+      - {series: 'fog_clock_lead_seconds{node="a"}', values: '_x10 -90x30'}
+      - {series: 'fog_coordinator_clock_timestamp_seconds{fleet="a"}', values: '0+60x9 700+60x30'}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: FogJournalFailing, exp_alerts: []}
+      - eval_time: 25m
+        alertname: FogJournalFailing
+        exp_alerts:
+          - exp_labels: {severity: critical, fleet: a}
+            exp_annotations:
+              summary: 'The coordinator cannot write its journal or store a result.'
+              description: 'Running jobs continue, but may not be able to move or end. `fogctl doctor` names the cause.'
+      - {eval_time: 10m, alertname: FogCoordinatorDiskFull, exp_alerts: []}
+      - eval_time: 25m
+        alertname: FogCoordinatorDiskFull
+        exp_alerts:
+          - exp_labels: {severity: warning, fleet: a}
+            exp_annotations:
+              summary: 'The coordinator has less than 1 GiB of free disk.'
+              description: 'Free some space, for example with `fogctl job rm` and `fogctl model rm`.'
+      - {eval_time: 10m, alertname: FogNodeDiskFull, exp_alerts: []}
+      - eval_time: 25m
+        alertname: FogNodeDiskFull
+        exp_alerts:
+          - exp_labels: {severity: warning, node: a}
+            exp_annotations:
+              summary: 'Node a has less than 512 MiB of free disk.'
+              description: 'A full disk takes neither checkpoints nor models. Free some space there, or drain the node.'
+      - {eval_time: 10m, alertname: FogCertificateEnding, exp_alerts: []}
+      - eval_time: 25m
+        alertname: FogCertificateEnding
+        exp_alerts:
+          - exp_labels: {severity: warning, holder: a}
+            exp_annotations:
+              summary: 'The certificate of a ends within 30 days, or has ended.'
+              description: 'A node must be online to renew its certificate. `fogctl doctor` says what to do.'
+      - {eval_time: 10m, alertname: FogNodeClockWrong, exp_alerts: []}
+      - eval_time: 25m
+        alertname: FogNodeClockWrong
+        exp_alerts:
+          - exp_labels: {severity: warning, node: a}
+            exp_annotations:
+              summary: 'The clocks of a and the coordinator differ by over a minute.'
+              description: 'Check `timedatectl` on both. A clock that is far off makes certificates look invalid.'
+      - {eval_time: 10m, alertname: FogCoordinatorClockWrong, exp_alerts: []}
+      - eval_time: 25m
+        alertname: FogCoordinatorClockWrong
+        exp_alerts:
+          - exp_labels: {severity: warning, fleet: a}
+            exp_annotations:
+              summary: 'The clocks of the coordinator and Prometheus differ by over a minute.'
+              description: 'Check `timedatectl` on both. The coordinator dates new certificates by its clock.'

@@ -177,6 +177,7 @@ def test_the_page_is_clean_complete_and_on_loopback(watched: Watched):
     families = {family.name: family for family in text_string_to_metric_families(text)}
     absent = {"fog_node_stopped", "fog_job_return", "fog_job_served_ratio"}  # all agents run, and the job is not a team's
     absent |= {metric.name for metric in METRICS if "_epsilon_" in metric.name}  # nor is it private
+    absent |= {"fog_clock_lead_seconds", "fog_certificate_end_timestamp_seconds"}  # one clock, and no certificates
     assert {metric.name.removesuffix("_total") for metric in METRICS if metric not in SERVING} - absent == families.keys()
     assert watched.page("/nothing")[0] == 404
     import psutil

@@ -103,14 +103,15 @@ def test_every_panel_has_data_of_a_fleet_that_learns(tmp_path: Path):
         assert not without_data(server, of_teams, 25.0)
         seen |= {series["metric"]["__name__"] for series in server.query('{__name__=~"fog_.*"}')}
         names = {name.removesuffix("_bucket") for name in seen}
-        assert not {metric.name for metric in METRICS if metric not in SERVING} - names - SENSORS - {"fog_node_stopped"}  # all agents run
+        troubles = {"fog_node_stopped", "fog_clock_lead_seconds", "fog_certificate_end_timestamp_seconds"}
+        assert not {metric.name for metric in METRICS if metric not in SERVING} - names - SENSORS - troubles
         for group in yaml.safe_load((DEPLOY / "prometheus" / "recording.yml").read_text())["groups"]:
             for rule in group["rules"]:
                 server.until(rule["record"])
         planes = {series["metric"]["plane"] for series in server.query('fog_job_bytes_total{job="ring"} > 0')}
         assert "d2d" in planes
         firing = {series["metric"]["alertname"] for series in server.query('ALERTS{alertstate="firing"}')}
-        assert not firing & {"FogCoordinatorGone", "FogBrokerUnreachable", "FogNodeGone", "FogBatteryLow", "FogJobStalled"}
+        assert not firing & {"FogCoordinatorGone", "FogBrokerUnreachable", "FogNodeGone", "FogBatteryLow", "FogJournalFailing", "FogJobStalled"}
         client.request("job.cancel", job=second)
 
 

@@ -20,6 +20,8 @@ from support.prometheus import promtool
 
 NOT_HERE = {
     "fog_node_stopped": "all agents run",
+    "fog_clock_lead_seconds": "all agents have the same clock",
+    "fog_certificate_end_timestamp_seconds": "the fleet has no certificates",
     "fog_node_temperature_celsius": "needs a sensor",
     "fog_node_battery_ratio": "needs a battery",
     "fog_job_consensus_error": "fedavg has no averaging among neighbours",

@@ -85,6 +85,18 @@ METRICS: Final = (
     Metric("fog_build_info", "gauge", "Always 1. The label holds the version of foglearn.", ("version",)),
     Metric("fog_broker_up", "gauge", "1 while the coordinator is connected to its broker."),
     Metric("fog_coordinator_start_timestamp_seconds", "gauge", "Unix time at which the coordinator started."),
+    Metric("fog_coordinator_clock_timestamp_seconds", "gauge", "Unix time by the coordinator's clock when it was scraped."),
+    Metric("fog_coordinator_disk_free_bytes", "gauge", "Free disk space in the coordinator's state folder."),
+    Metric("fog_coordinator_storage_up", "gauge", "1 while the coordinator can write its journal and store results."),
+    Metric(
+        "fog_certificate_end_timestamp_seconds",
+        "gauge",
+        "Unix time at which a certificate ends: the coordinator's, and that of each node whose renewal is overdue.",
+        ("holder",),
+    ),
+    Metric(
+        "fog_clock_lead_seconds", "gauge", "How far a node's clock is ahead of the coordinator's. Absent while they agree within 60 s.", ("node",)
+    ),
     Metric(
         "fog_coordinator_bytes_total",
         "counter",

@@ -8,6 +8,7 @@ a scrape writes nothing and no kill makes one fall.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from itertools import product
 from typing import Final, get_args
 
@@ -36,10 +37,12 @@ from fog_common.telemetry.metrics import (
 )
 from fog_common.telemetry.requests import add_requests
 from fog_common.wire.api.states import ENDED, JOB_STATES, NODE_STATES
+from fog_common.wire.clocks import AGREE_S
 from fog_common.wire.messages import TaskState, WorkerState
 from fog_coordinator.accounts.privacy import job_privacy
 from fog_coordinator.api import plans, status
 from fog_coordinator.api.headline import headline, last_number
+from fog_coordinator.api.nodes import clock_lead_s
 from fog_coordinator.api.sources import sources
 from fog_coordinator.core import Core
 from fog_coordinator.serving.reports import serving_state
@@ -121,6 +124,10 @@ class Exporter:
         core, samples = self._core, Samples()
         samples["fog_build_info"] = [((core.version or "unknown",), 1.0)]
         samples["fog_broker_up"] = [((), float(connected))]
+        samples["fog_coordinator_clock_timestamp_seconds"] = [((), core.wall.at(now))]
+        samples["fog_coordinator_storage_up"] = [((), float(not core.storage.problem))]
+        with suppress(OSError):
+            samples["fog_coordinator_disk_free_bytes"] = [((), float(core.files.store.free_bytes()))]
         if core.started_at is not None:
             samples["fog_coordinator_start_timestamp_seconds"] = [((), core.wall.at(core.started_at))]
         samples["fog_coordinator_rejected_messages_total"] = [((reason,), float(count)) for reason, count in sorted(rejected.items())]
@@ -130,6 +137,7 @@ class Exporter:
         samples["fog_jobs"] = [((state,), float(sum(status.shown_state(core, job) == state for job in core.book.jobs))) for state in JOB_STATES]
         fresh = {node.node for node in nodes if self._fresh(now, node)}
         self._nodes(samples, nodes, fresh)
+        self._certificates_and_clocks(samples, now, nodes)
         for job in core.book.jobs:
             if status.is_recent(job, now):
                 self._job(samples, now, job, fresh)
@@ -140,6 +148,17 @@ class Exporter:
         return node.reported_at > 0.0 and now - node.reported_at <= MISSED * self._core.rules.heartbeat_s
 
     # -- nodes -----------------------------------------------------------------------------
+
+    def _certificates_and_clocks(self, samples: Samples, now: float, nodes: list[Node]) -> None:
+        """A healthy node gets no series."""
+        core = self._core
+        overdue_at = core.wall.at(now) + core.rules.certificate_s / 4
+        holders = [node.holder for node in nodes if node.holder is not None and node.holder.expires_at < overdue_at and not node.revoked]
+        for holder in holders + ([core.credentials.keys.own] if core.credentials.keys is not None else []):
+            samples.setdefault("fog_certificate_end_timestamp_seconds", []).append(((holder.name,), holder.expires_at))
+        for node in nodes:
+            if abs(lead_s := clock_lead_s(core, node) or 0.0) > AGREE_S:
+                samples.setdefault("fog_clock_lead_seconds", []).append(((node.node,), lead_s))
 
     def _nodes(self, samples: Samples, nodes: list[Node], fresh: set[str]) -> None:
         up, seen = samples.setdefault("fog_node_up", []), samples.setdefault("fog_node_last_seen_timestamp_seconds", [])

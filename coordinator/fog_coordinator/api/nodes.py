@@ -12,6 +12,7 @@ from fog_common.wire.clocks import AGREE_S, lead_text
 from fog_common.wire.versions import cannot_seal
 from fog_coordinator.api.servers import provider_shown
 from fog_coordinator.core import Core
+from fog_coordinator.placement.disk import free_disk_bytes
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.seats import Seat
 
@@ -35,6 +36,9 @@ def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
         onnx=profile.onnx,
         datasets=profile.datasets,
         version=profile.version,
+        labels=node.labels,
+        disk_free_bytes=free_disk_bytes(node),
+        certificate_ends_at=node.holder.expires_at if node.holder is not None else None,
         note="; ".join(
             filter(None, [_note(core, now, node), *node_troubles(core, now, node), _clock(core, node), core.senders.trouble(now, node.node)])
         ),
@@ -83,7 +87,6 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
         energy_j=node.energy_j,
         ledgers=node.ledgers,
         rights=node.record.allowed if node.record is not None else None,
-        certificate_ends_at=node.holder.expires_at if node.holder is not None else None,
     )
 
 

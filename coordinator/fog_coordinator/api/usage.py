@@ -10,8 +10,10 @@ from math import fsum
 from msgspec import Struct
 
 from fog_common.telemetry.metrics import PREPARE, SOURCES, TRAINING
+from fog_common.wire.api.fleet import NodeUsage
 from fog_common.wire.api.jobs import Completeness, Energy
 from fog_common.wire.api.states import ENDED
+from fog_common.wire.types import LARGEST
 from fog_coordinator.core import Core
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.usage import UsageSpan
@@ -39,6 +41,14 @@ def energy(job: Job) -> Energy:
         return fsum(joules for key, joules in job.energy_by.items() if key.rpartition("/")[2] in uses)
 
     return Energy(value=used(*TRAINING), source=sources[-1], preparing=used(PREPARE), idle=used("idle"), tail=used("tail"))
+
+
+def by_node(core: Core, job: Job) -> dict[str, NodeUsage]:
+    tally = core.book[job.id].tally
+    return {
+        node: NodeUsage(sent_bytes=int(min(sent, LARGEST)), received_bytes=int(min(tally.received(node), LARGEST)), joules=job.node_joules.get(node))
+        for node, sent in sorted(job.metering.by_node.items())
+    }
 
 
 def by_round(core: Core, job: Job) -> dict[int, RoundSums]:

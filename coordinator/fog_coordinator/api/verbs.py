@@ -13,7 +13,7 @@ from fog_common.ids import checked_id
 from fog_common.wire.api.fleet import Drained, NodeList, NodeRemoved, Pong, TreeEntry, TreeReply
 from fog_common.wire.api.jobs import JobList, JobNow, JobRemoved, JobResult, Submitted
 from fog_common.wire.api.states import CANCELLED, ENDED, FINISHED, OFFLINE
-from fog_common.wire.api.trust import RIGHTS, AuditLog, NodeRecord, NodeRevoked, NodeSet
+from fog_common.wire.api.trust import MOST_LABELS, RIGHTS, AuditLog, NodeRecord, NodeRevoked, NodeSet
 from fog_common.wire.api.verbs import (
     QUESTIONS,
     AddDevices,
@@ -70,6 +70,7 @@ from fog_coordinator.api.nodes import clock_lead_s, node_details, node_summary, 
 from fog_coordinator.api.overview import overview
 from fog_coordinator.api.rollouts import read_rollout, start_rollout, steer_rollout
 from fog_coordinator.api.servers import serving_shown
+from fog_coordinator.api.usage import by_node
 from fog_coordinator.core import Core
 from fog_coordinator.files.uploads import FilePeer
 from fog_coordinator.models.card import card
@@ -164,6 +165,8 @@ def _subject(request: Request) -> str:
         said |= {name: module.get(name) for name in ("file", "factory")}
     if isinstance(file := said.get("file"), dict):
         said["file"] = str(file.get("digest"))[:12]
+    if isinstance(labels := said.get("labels"), dict):
+        said["labels"] = [f"{key}={value}" for key, value in labels.items()]
     if "discard" in said:
         said["discard"] = "model"  # its digest would fill the line
     subject = said.pop("job", "") or said.pop("node", "") or said.pop("model", "") or str(said.pop("digest", ""))[:12]
@@ -181,7 +184,7 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
     body: Struct
     match question:
         case Ping():
-            body = _ping(core, now)
+            body = _ping(core, now, user)
         case SubmitJob():
             body = changes.submit(core, now, user, id, question)
         case PlanJob():
@@ -284,7 +287,7 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
     return body
 
 
-def _ping(core: Core, now: float) -> Pong:
+def _ping(core: Core, now: float, user: str) -> Pong:
     return Pong(
         now=now,
         nonce=core.nonce,
@@ -298,6 +301,7 @@ def _ping(core: Core, now: float) -> Pong:
         open=tuple(name for name, there in (("nodes", not core.registry.records.open), ("operators", not core.operators.open)) if not there),
         clocks={node.node: round(lead_s, 1) for node in core.registry if (lead_s := clock_lead_s(core, node)) is not None},
         disk=core.storage.problem,
+        role=core.operators.role(user),
         troubles=(
             *filter(None, [core.storage.problem]),
             *core.aside,
@@ -377,6 +381,12 @@ def _set(core: Core, now: float, user: str, question: SetNode) -> NodeSet:
         raise ConfigError(f"node {name!r} is the user of an operator; a node needs a name of its own")
     if why := core.revocations.refusal(name):
         raise Refused(why)
+    labels, node = _labels(core, name, question), core.registry.get(name)
+    if old is None and labels is not None and not (question.tier or question.site or question.rights or question.without):
+        node = _known(core, name)
+        core.label(now, name, labels)
+        rights = RIGHTS if core.registry.records.open else ()
+        return NodeSet(node=name, tier=node.profile.tier, site=node.profile.site, rights=rights, seen=True, labels=node.labels)
     lacking = [key for key in ("tier", "site") if not getattr(question, key)] if old is None else []
     if lacking:
         raise ConfigError(f"node {name!r} has no record yet: pass {' and '.join(f'--{key}' for key in lacking)}, too")
@@ -389,7 +399,23 @@ def _set(core: Core, now: float, user: str, question: SetNode) -> NodeSet:
         record = replace(record, rights=tuple(right for right in RIGHTS if right in kept))
     if record != old:
         core.admit(now, name, record)
-    return NodeSet(node=name, tier=record.tier, site=record.site, rights=record.allowed, seen=core.registry.get(name) is not None)
+    if labels is not None:
+        core.label(now, name, labels)
+    shown = node.labels if node is not None else core.registry.records.labels(name)
+    return NodeSet(node=name, tier=record.tier, site=record.site, rights=record.allowed, seen=node is not None, labels=shown)
+
+
+def _labels(core: Core, name: str, question: SetNode) -> dict[str, str] | None:
+    """The operators' labels of the node after the question; None if it names none."""
+    added, removed = question.labels or {}, set(question.without_labels or ())
+    if both := sorted(added.keys() & removed):
+        raise ConfigError(f"labels: {both[0]} is both set and removed; choose one")
+    if odd := [key for key, value in added.items() if not value.isprintable()]:
+        raise ConfigError(f"labels.{odd[0]}: expected printable characters on one line")
+    labels = {key: value for key, value in (core.registry.records.labels(name) | added).items() if key not in removed}
+    if len(labels) > MOST_LABELS:
+        raise ConfigError(f"labels: {name} would have {len(labels)}, and the limit is {MOST_LABELS}; remove some with --no-label")
+    return labels if added or removed else None
 
 
 def _tree(core: Core, now: float, question: ReadTree) -> TreeReply:
@@ -406,7 +432,7 @@ def _tree(core: Core, now: float, question: ReadTree) -> TreeReply:
             entries = topology.of_job(core, job)
     else:
         name, entries = "", topology.of_fleet(core)
-    return TreeReply(now=now, job=name, nodes=tuple(entries))
+    return TreeReply(now=now, job=name, nodes=tuple(entries), usage=by_node(core, _job(core, name)) if question.job else {})
 
 
 def _job(core: Core, name: str) -> Job:

@@ -58,7 +58,8 @@ class FleetState:
         self.out = EffectQueue()
         self.broker_users = BrokerUsers(credentials.dynamic_security, nonce, self.out)
         self.revocations = Revocations({str(name): body for (name, *_), body in tables.get("standings", [])}, self.broker_users, self.out)
-        records = Records(nodes, {str(node): body for (node, *_), body in tables.get("records", [])}, self.revocations)
+        labels = {str(node): body for (node, *_), body in tables.get("labels", [])}
+        records = Records(nodes, {str(node): body for (node, *_), body in tables.get("records", [])}, self.revocations, labels)
         keys = {str(node): body for (node, *_), body in tables.get("keys", [])}
         for name in records.askers():
             if (record := records.get(name)) is not None and not (records.is_only_given(name) and "infer" in record.allowed):  # see heed_bars

@@ -225,7 +225,7 @@ def _insight(job: Job, role: str) -> list[Right]:
 
 def admits(where: Where, node: Node) -> bool:
     """Whether the `placement` section, or `nodes.select` for a slot that moves, allows the node."""
-    return where.admits(node.node, node.profile.tier, node.profile.site, node.profile.labels)
+    return where.admits(node.node, node.profile.tier, node.profile.site, node.labels)
 
 
 def short(node: Node, task: TaskNeeds, job: Job) -> Refusal | None:

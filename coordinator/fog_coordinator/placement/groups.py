@@ -14,7 +14,7 @@ def group_on(file: JobFile, slot: int, name: str, node: Node | None) -> str:
     """The group of a new slot on this node; '' for the job's model. node: None if it was never seen."""
     if node is None:
         return group_of(file, slot, name, "", "", {})
-    return group_of(file, slot, name, node.profile.tier, node.profile.site, node.profile.labels)
+    return group_of(file, slot, name, node.profile.tier, node.profile.site, node.labels)
 
 
 def ungrouped(file: JobFile, roster: Sequence[str], known: Mapping[str, Node]) -> str:

@@ -1,9 +1,10 @@
-"""`fog-coordinator run | check | install`: the only place of the coordinator that builds objects."""
+"""`fog-coordinator run | check | install | backup | restore`: the only place of the coordinator that builds objects."""
 
 from __future__ import annotations
 
 import fcntl
 import logging
+import os
 import secrets
 import sys
 from collections.abc import Callable, Sequence
@@ -11,7 +12,7 @@ from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from fog_common.bus.access import password
 from fog_common.bus.mqtt import MqttBus
@@ -42,6 +43,8 @@ from fog_learning.core.registry import METHODS
 
 log = logging.getLogger(__name__)
 
+SERVICE_CONFIG: Final = Path("/etc/foglearn/coordinator.yaml")
+SERVICE_STATE: Final = Path("/var/lib/foglearn-coordinator")
 GATHER_S: Final = 0.02
 """Heartbeats within this time are read together: waking up for one costs more than handling it."""
 
@@ -128,6 +131,50 @@ def install(
     files = planned(config, prefix)
     _credentials(load_config(config))
     typer.echo(UNIT.install(files, prefix, not no_start, show))
+
+
+@app.command()
+def backup(
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The new archive, such as fleet.tgz.")],
+    config: Annotated[Path | None, typer.Option(metavar="FILE", help=f"Configuration file (default: {SERVICE_CONFIG} if it exists).")] = None,
+    state: Folder = None,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Write the journal, results, registry, configuration and keys to one file. The coordinator may keep running."""
+    from fog_coordinator.shell.backup import back_up
+
+    if config is None and state in (None, SERVICE_STATE) and os.path.exists(SERVICE_CONFIG):
+        config = SERVICE_CONFIG
+    settings = _settings(config, None, None, state, debug)[0]
+    is_service = config is not None and config.resolve() == SERVICE_CONFIG.resolve() and not settings.state_dir
+    manifest = back_up(file, settings, config, SERVICE_STATE if is_service else state_dir(settings))
+    data = {"file": str(file), "size_bytes": file.stat().st_size, **asdict(manifest)}
+    hint = "keep it secret, and on another machine" if config else "it lacks the configuration and its keys; pass --config to include them"
+    typer.echo(envelope.ok(data) if json else f"wrote {file}, {manifest.text}\n{hint}")
+
+
+@app.command()
+def restore(
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="An archive of `fog-coordinator backup`.")],
+    config_dir: Annotated[Path, typer.Option(metavar="DIR", help="Folder for the configuration and the keys.")] = SERVICE_CONFIG.parent,
+    state: Annotated[Path, typer.Option("--state-dir", metavar="DIR", help="Folder for the state. It must hold no journal.")] = SERVICE_STATE,
+    state_only: Annotated[bool, typer.Option("--state-only", help="Keep this machine's configuration and keys.")] = False,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Restore a backup. It overwrites nothing, and starts no service.
+
+    Exit codes: 0 ok, 2 the file is missing or damaged, 4 a coordinator uses the folder or a file would be overwritten.
+    """
+    from fog_coordinator.shell import restore as restoring
+
+    folder = None if state_only else config_dir
+    with _locked(state.resolve()):
+        manifest = restoring.restore(file, state, folder)
+    steps = restoring.remaining_steps(manifest, state, folder)
+    lines = [f"restored {manifest.text}", f"state in {state}" + (f", configuration in {folder}" if folder and manifest.config else ""), *steps]
+    typer.echo(envelope.ok({**asdict(manifest), "state_dir": str(state), "steps": steps}) if json else "\n".join(lines))
 
 
 def serve(config: CoordinatorConfig, questions: Sequence[str] = ()) -> int:

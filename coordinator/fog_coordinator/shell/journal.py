@@ -22,6 +22,7 @@ from fog_coordinator.shell.version_copies import VersionCopies
 from fog_coordinator.state import migrations
 from fog_coordinator.state.effects import Row, Tables
 
+JOURNAL_FILE: Final = "journal.sqlite"
 _metadata = sql.MetaData()
 
 
@@ -44,13 +45,16 @@ LOG = _table("log", _text("job"), _integer("number"))
 COUNTS = _table("counts", _text("job"))
 USAGE = _table("usage", _text("job"), _integer("page"))
 RECORDS = _table("records", _text("node"))
+LABELS = _table("labels", _text("node"))
 STANDINGS = _table("standings", _text("name"))
 TICKETS = _table("tickets", _text("node"))
 KEYS = _table("keys", _text("node"))
 AUDIT = _table("audit", _integer("number"))
 VERSIONS = _table(VERSION_ROWS, _text("model"), _integer("number"))
 CHECKS = _table("checks", _integer("number"))
-TABLES: Final = {table.name: table for table in (NODES, JOBS, ROUNDS, LOG, COUNTS, USAGE, RECORDS, STANDINGS, TICKETS, KEYS, AUDIT, VERSIONS, CHECKS)}
+TABLES: Final = {
+    table.name: table for table in (NODES, JOBS, ROUNDS, LOG, COUNTS, USAGE, RECORDS, LABELS, STANDINGS, TICKETS, KEYS, AUDIT, VERSIONS, CHECKS)
+}
 _META = sql.Table("meta", _metadata, _text("name"), sql.Column("value", sql.String(128), nullable=False))
 _BALLAST = _table("ballast", _integer("number"))
 """Holds a row only while `Journal.probe` runs."""
@@ -91,7 +95,7 @@ class Journal:
 
     @classmethod
     def in_folder(cls, folder: Path) -> Journal:
-        return cls(f"sqlite:///{folder / 'journal.sqlite'}", VersionCopies(folder))
+        return cls(f"sqlite:///{folder / JOURNAL_FILE}", VersionCopies(folder))
 
     def load(self) -> Tables:
         """JournalError if that is not possible now."""
@@ -201,10 +205,38 @@ class Journal:
         return JournalError(f"{journal} cannot be {done} ({_reason(error, self._url)}); repair its disk or database")
 
 
+def copy_journal(url: str, file: Path) -> dict[str, int]:
+    """Copy a journal as of one moment into a new SQLite file, while a coordinator may write it. Nothing is converted.
+
+    Returns the number of rows by table. JournalError if that fails, FormatError if the journal is newer.
+    """
+    counts = {}
+    try:
+        source, target = (sql.create_engine(each, poolclass=sql.NullPool) for each in (url, f"sqlite:///{file}"))
+        with source.connect() as reading, target.begin() as writing:
+            if source.dialect.name == "sqlite":
+                reading.exec_driver_sql("BEGIN")  # its driver begins no transaction for reading
+            else:
+                reading.execution_options(isolation_level="REPEATABLE READ")
+            mark = reading.scalar(sql.select(_META.c.value).where(_META.c.name == "format")) or str(FORMAT)
+            check_format(f"the journal {without_password(url)}", int(mark) if mark.isdecimal() else mark)
+            _metadata.create_all(writing)
+            for table in (_META, *TABLES.values()):
+                counts[table.name] = 0
+                if sql.inspect(reading).has_table(table.name):
+                    for rows in reading.execute(sql.select(table)).mappings().partitions(1000):
+                        writing.execute(sql.insert(table), [dict(row) for row in rows])
+                        counts[table.name] += len(rows)
+    except (SQLAlchemyError, ImportError, ValueError) as error:
+        raise JournalError(f"the journal {without_password(url)} cannot be copied: {_reason(error, url)}") from None
+    return counts
+
+
 def _load(connection: Connection) -> Tables:
     tables: Tables = {}
+    present = sql.inspect(connection).get_table_names()  # on a full disk, an older journal has not got the newer tables
     for name, table in TABLES.items():
-        rows = connection.execute(sql.select(table).order_by(*table.primary_key.columns))
+        rows = connection.execute(sql.select(table).order_by(*table.primary_key.columns)) if name != LABELS.name or name in present else ()
         tables[name] = [(tuple(row[:-1]), bytes(row[-1])) for row in rows]
     return tables
 

@@ -57,6 +57,8 @@ class Node(Struct):
     """What the agent announced, as far as it counts: tier and site are those of the record, figures are plausible."""
     record: NodeRecord | None = None
     """What an operator says of the node; None: nothing."""
+    given_labels: dict[str, str] = {}
+    """Labels that operators have set."""
     holder: Holder | None = None
     """Of the certificate that the node has announced; None unless the fleet's CA has issued it to this node, for the key that was enrolled last."""
     renew_at: float = 0.0
@@ -129,6 +131,10 @@ class Node(Struct):
     @property
     def online(self) -> bool:
         return self.state == ONLINE
+
+    @property
+    def labels(self) -> dict[str, str]:
+        return self.profile.labels | self.given_labels
 
     @property
     def stopped(self) -> bool:

@@ -16,6 +16,10 @@ class Operators:
     def __contains__(self, user: object) -> bool:
         return user in self._roles
 
+    def role(self, user: str) -> str:
+        """'' for a user who is no operator."""
+        return "admin" if self.open else self._roles.get(user, "")
+
     def may_change(self, user: str, owner: str) -> bool:
         """Whether an operator who may submit may change a job or a model of this owner."""
         return self.open or user == owner or self._roles.get(user) == "admin"

@@ -13,7 +13,7 @@ from fog_coordinator.state.effects import CheckModel, Tables
 from fog_coordinator.state.history import decode_line, decode_round
 from fog_coordinator.state.jobs import decode_job
 from fog_coordinator.state.nodes import decode_node
-from fog_coordinator.state.records import decode_record
+from fog_coordinator.state.records import decode_labels, decode_record
 from fog_coordinator.state.revocations import decode_name
 from fog_coordinator.state.tickets import decode_ticket
 from fog_coordinator.state.usage import decode_usage
@@ -26,6 +26,7 @@ READERS: Final[Mapping[str, Callable[[bytes], Any]]] = {
     "counts": decode_tally,
     "usage": decode_usage,
     "records": decode_record,
+    "labels": decode_labels,
     "standings": decode_name,
     "tickets": decode_ticket,
     "audit": decode_entry,

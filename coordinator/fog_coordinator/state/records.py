@@ -10,7 +10,7 @@ from collections.abc import Container, Mapping
 
 import msgspec
 
-from fog_common.wire.api.trust import NodeRecord
+from fog_common.wire.api.trust import NodeLabels, NodeRecord
 from fog_common.wire.devices import DeviceTable
 from fog_coordinator.state.effects import Row
 from fog_coordinator.state.nodes import REVOKED
@@ -23,14 +23,26 @@ def decode_record(body: bytes) -> NodeRecord:
     return _decoder.decode(body)
 
 
+def decode_labels(body: bytes) -> dict[str, str]:
+    labels: dict[str, str] = msgspec.msgpack.decode(body, type=NodeLabels)
+    return labels
+
+
 class Records:
-    def __init__(self, given: Mapping[str, NodeRecord] | None = None, rows: Mapping[str, bytes] = {}, revoked: Container[str] = ()) -> None:
-        """given: of the configuration; None: it has no `nodes:`. rows: node -> body in the journal."""
+    def __init__(
+        self,
+        given: Mapping[str, NodeRecord] | None = None,
+        rows: Mapping[str, bytes] = {},
+        revoked: Container[str] = (),
+        labels: Mapping[str, bytes] = {},
+    ) -> None:
+        """given: of the configuration; None: it has no `nodes:`. rows, labels: node -> body in the journal."""
         self.open = given is None
         self.revoked = revoked
         self._given = set(given or ())
         self._records = {**(given or {}), **{name: decode_record(body) for name, body in rows.items()}}
         self._journalled = set(rows)
+        self._labels = {name: decode_labels(body) for name, body in labels.items()}
         self._devices: DeviceTable | None = None
 
     def __contains__(self, node: object) -> bool:
@@ -71,9 +83,18 @@ class Records:
         self._journalled.add(node)
         return Row("records", (node,), _encoder.encode(record))
 
+    def labels(self, node: str) -> dict[str, str]:
+        """They are no part of the record, so a label neither admits a node nor changes its rights."""
+        return self._labels.get(node, {})
+
+    def put_labels(self, node: str, labels: dict[str, str]) -> Row:
+        self._labels[node] = labels
+        return Row("labels", (node,), _encoder.encode(labels) if labels else None)
+
     def remove(self, node: str) -> list[Row]:
         """The record of a node in the configuration stays: without the journal's row, rights that were taken away would come back."""
+        rows = [Row("labels", (node,), None)] if self._labels.pop(node, None) else []
         if node in self._given or self._records.pop(node, None) is None:
-            return []
+            return rows
         self._devices = None
-        return [Row("records", (node,), None)]
+        return [*rows, Row("records", (node,), None)]

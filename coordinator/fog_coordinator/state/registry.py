@@ -153,6 +153,7 @@ class Registry:
     def _judge(self, node: Node, profile: Profile) -> None:
         """Take over a profile as far as it counts beside the node's record."""
         record = node.record = self.records.get(node.node)
+        node.given_labels = self.records.labels(node.node)
         site, node.shut = node.announced[1], self.records.lack(node.node) or mismatch(profile.version, profile.oldest_peer)
         if record is not None:
             profile = replace(profile, tier=record.tier, site=record.site)

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Final
 
 import typer
+from msgspec import UNSET
 from msgspec.structs import replace
 
+from fog_common.errors import ConfigError
 from fog_common.ids import checked_id
 from fog_common.wire.api.fleet import NodeDetails
 from fog_common.wire.api.trust import RIGHTS, Right
 from fog_common.wire.api.verbs import DrainNode, ListNodes, ReadNode, RemoveNode, RevokeNode, SetNode
+from fog_common.wire.text import printable
 from fogctl.completion import node_names
 from fogctl.session import Session, command
 from fogctl.show.output import duration, size, state_text
@@ -40,14 +43,19 @@ def list_(session: Session) -> None:
             str(node.cores),
             size(node.memory_bytes or None),
             "yes" if node.torch else "no",
+            printable(node.version) or "-",
+            size(node.disk_free_bytes),
+            "-" if node.certificate_ends_at is None else time.strftime("%Y-%m-%d", time.gmtime(node.certificate_ends_at)),
+            _labels_text(node.labels) or "-",
             ", ".join(node.jobs) or "-",
             duration(body.now - node.since),
             re.sub(r"^\w+ for [^:]+: ", "", node.note),  # state and time have columns
         )
         for node in body.nodes
     ]
-    columns = ("node", "state", "tier", "site", "cores", "memory", "torch", "jobs", "since", "note")
-    spare = ("torch", "cores", "memory", "site", "tier", "since")
+    columns = ("node", "state", "tier", "site", "cores", "memory", "torch", "version", "disk free", "cert ends", "labels", "jobs", "since", "note")
+    unused = [name for name in ("disk free", "cert ends", "labels") if all(row[columns.index(name)] == "-" for row in rows)]
+    spare = tuple(dict.fromkeys((*unused, "torch", "cores", "memory", "since", "tier", "site", "cert ends", "disk free", "labels", "version")))
     session.out.table(body, columns, rows, "no nodes yet: start `fog-agent run --config FILE` on a machine", spare)
 
 
@@ -81,15 +89,25 @@ def set_(
     site: Annotated[str, typer.Option(metavar="SITE", help="Site of the node. It must match `site:` in the agent's configuration.")] = "",
     right: Annotated[list[str] | None, typer.Option("--right", metavar="RIGHT", help=f"Grant a right: {', '.join(RIGHTS)}. Repeatable.")] = None,
     no_right: Annotated[list[str] | None, typer.Option("--no-right", metavar="RIGHT", help="Take a right away. Repeatable.")] = None,
+    label: Annotated[
+        list[str] | None, typer.Option("--label", metavar="KEY=VALUE", help="Set a label, by which jobs select nodes. Repeatable.")
+    ] = None,
+    no_label: Annotated[list[str] | None, typer.Option("--no-label", metavar="KEY", help="Remove a label that was set here. Repeatable.")] = None,
 ) -> None:
-    """Admit a node, or change its tier, site and rights.
+    """Admit a node, or change its tier, site, rights and labels.
 
     These settings override the coordinator's configuration file and what the node's agent announces.
     """
+    rights = _rights("--right", right), _rights("--no-right", no_right)
+    removed = tuple(checked_id(key, "--no-label") for key in no_label or ())
+    question = SetNode(node, tier, site, *rights, dict(map(_label, label or ())) or UNSET, removed or UNSET)  # older coordinators know no labels
     with session.client() as client:
-        body = client.ask(SetNode(node, tier, site, _rights("--right", right), _rights("--no-right", no_right)))
+        body = client.ask(question)
+    for key in body.labels.keys() & removed:
+        session.out.note(f"{node} still has the label {key} from its agent.yaml; remove it there")
+    labels = f"; labels: {_labels_text(body.labels)}" if body.labels else ""
     seen = "" if body.seen else "; it has not announced itself yet"
-    session.out.result(body, [f"{body.node}: tier {body.tier}, site {body.site}, {_allowed(body.rights)}{seen}"])
+    session.out.result(body, [f"{body.node}: tier {body.tier}, site {body.site}, {_allowed(body.rights)}{labels}{seen}"])
 
 
 @command(app, "revoke")
@@ -123,6 +141,17 @@ def remove(session: Session, node: Name) -> None:
     session.out.result(body, [f"{node}: removed; {later}"])
 
 
+def _label(text: str) -> tuple[str, str]:
+    key, _, value = text.partition("=")
+    if not value:
+        raise ConfigError(f"--label: expected KEY=VALUE, as in line=3, got {text!r}")
+    return checked_id(key, "--label"), value
+
+
+def _labels_text(labels: Mapping[str, str]) -> str:
+    return printable(", ".join(f"{key}={value}" for key, value in sorted(labels.items())))
+
+
 def _allowed(rights: Sequence[str]) -> str:
     return f"rights: {', '.join(rights) or 'none, it only trains on its own data'}"
 
@@ -145,6 +174,10 @@ def node_lines(body: NodeDetails) -> list[str]:
         lines.append("  serves models like any other node; training needs torch")
     if body.rights is not None:
         lines.append(f"  {_allowed(body.rights)}")
+    if body.labels:
+        lines.append(f"  labels: {_labels_text(body.labels)}")
+    if body.disk_free_bytes is not None:
+        lines.append(f"  disk: {size(body.disk_free_bytes)} free")
     if body.certificate_ends_at is not None:
         lines.append(f"  certificate: until {time.strftime('%Y-%m-%d %H:%M', time.gmtime(body.certificate_ends_at))} UTC")
     if body.note:

@@ -33,7 +33,8 @@ def serve(
         typer.Option(
             "--on",
             metavar="KEY=VALUE",
-            help="Nodes that serve: tier=edge, site=hall-2 or node=pi-1,pi-2. If repeated, all conditions must hold (default: tier=thing,edge).",
+            help="Nodes that serve: tier=edge, site=hall-2, node=pi-1,pi-2 or label.line=3. "
+            "If repeated, all conditions must hold (default: tier=thing,edge).",
         ),
     ] = None,
     precision: Annotated[str, typer.Option(help="Precision of the weights: float32, float16 or int8.")] = "float32",
@@ -109,12 +110,15 @@ def serving_spec(
 
 def with_selection(document: Document, on: Sequence[str], option: str = "--on", section: str = "nodes.select") -> Document:
     """The job file with the nodes of the options --on, or of another such option. ConfigError for a wrong one."""
-    select: dict[str, list[str]] = {}
+    select: dict[str, Any] = {}
     for text in on:
         key, _, values = text.partition("=")
-        if key not in SELECTORS or not values:
-            raise ConfigError(f"{option}: expected tier=…, site=… or node=…, got {text!r}")
-        select.setdefault(SELECTORS[key], []).extend(values.split(","))
+        if not values or not (key in SELECTORS or key.startswith("label.")):
+            raise ConfigError(f"{option}: expected tier=…, site=…, node=… or label.KEY=…, got {text!r}")
+        if key in SELECTORS:
+            select.setdefault(SELECTORS[key], []).extend(values.split(","))
+        elif select.setdefault("labels", {}).setdefault(key.removeprefix("label."), values) != values:
+            raise ConfigError(f"{option}: {key} is given twice, and a node has one value for it; leave one out")
     if {"tier", "names"} <= select.keys():
         raise ConfigError(f"{option}: node= names the nodes, whatever their tier; leave tier= out")
     for key, chosen in select.items():

@@ -410,7 +410,7 @@ class Where(Struct, frozen=True, forbid_unknown_fields=True):
     names: list[Id] = []
     """Allows only the nodes with these names. An empty list allows every node."""
     labels: dict[Id, str] = {}
-    """Allows only nodes whose agents have all of these labels, as in `{gpu: "yes"}`."""
+    """Allows only nodes with all of these labels, as in `{gpu: "yes"}`. They come from the agent's file or from `fogctl node set --label`."""
 
     def admits(self, node: str, tier: str, site: str, labels: Mapping[str, str]) -> bool:
         wanted = ((self.names, node), (self.tier, tier), (self.site, site))

@@ -29,6 +29,8 @@ class Pong(Struct, frozen=True, kw_only=True):
     """Online node -> seconds by which its wall clock is ahead of the coordinator's."""
     disk: str = ""
     """What the coordinator cannot store, and what to do; `troubles` has it too."""
+    role: str = ""
+    """The role of the operator who asks."""
 
 
 class NodeSummary(Struct, frozen=True, kw_only=True):
@@ -52,6 +54,12 @@ class NodeSummary(Struct, frozen=True, kw_only=True):
     version: str
     note: str
     """A line for a person, such as what a drain is waiting for or what is wrong with the node."""
+    labels: dict[str, str] = {}
+    """Those of its agent, and those of `fogctl node set --label` over them."""
+    disk_free_bytes: int | None = None
+    """In the agent's state folder; null if it is unknown."""
+    certificate_ends_at: float | None = None
+    """Null: the node has announced no certificate that counts."""
 
 
 class NodeList(Struct, frozen=True, kw_only=True):
@@ -83,8 +91,6 @@ class NodeDetails(NodeSummary, frozen=True, kw_only=True):
     energy_j: dict[str, float]
     rights: tuple[str, ...] | None = None
     """Of its record (fog_common.wire.api.trust.Right); null: it has none."""
-    certificate_ends_at: float | None = None
-    """Null: the node has announced no certificate that counts."""
     ledgers: LedgerStates = ()
     """The privacy that its data sets have spent, by its last heartbeat."""
 
@@ -118,6 +124,14 @@ class TreeEntry(Struct, frozen=True, kw_only=True):
     note: str = ""
 
 
+class NodeUsage(Struct, frozen=True, kw_only=True):
+    """What all tasks of one job have cost on one node."""
+
+    sent_bytes: int
+    received_bytes: int
+    joules: float | None
+
+
 class TreeReply(Struct, frozen=True, kw_only=True):
     """Of a job's tasks, of a job file as it would be placed now, or of the fleet (job '')."""
 
@@ -125,6 +139,8 @@ class TreeReply(Struct, frozen=True, kw_only=True):
     job: str
     nodes: tuple[TreeEntry, ...]
     """Parents before children."""
+    usage: dict[str, NodeUsage] = {}
+    """By node, for a job."""
 
 
 class TopNode(Struct, frozen=True, kw_only=True):

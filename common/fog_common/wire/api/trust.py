@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, Literal, get_args
+from typing import Annotated, Final, Literal, get_args
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from fog_common.ids import TIERS, Id
 from fog_common.wire.types import Tier
@@ -28,6 +28,10 @@ BY_TIER: Final[Mapping[str, tuple[Right, ...]]] = {
 OperatorRole = Literal["read", "submit", "admin"]
 ROLES: Final[tuple[OperatorRole, ...]] = get_args(OperatorRole)
 """read: see everything, results too; submit: also submit jobs, and end one's own; admin: all. Each may do what the one before it may."""
+
+
+MOST_LABELS: Final = 64
+NodeLabels = Annotated[dict[Id, Annotated[str, Meta(max_length=64)]], Meta(max_length=MOST_LABELS)]
 
 
 class NodeRecord(Struct, frozen=True, forbid_unknown_fields=True):
@@ -65,6 +69,8 @@ class NodeSet(Struct, frozen=True, kw_only=True):
     rights: tuple[str, ...]
     seen: bool
     """Whether the coordinator has heard of the node."""
+    labels: dict[str, str] = {}
+    """Those of its agent, and those of operators over them."""
 
 
 class NodeRevoked(Struct, frozen=True, kw_only=True):

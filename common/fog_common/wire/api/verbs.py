@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, ClassVar, Final, Generic, Literal, TypeVar
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.ids import Id
 from fog_common.wire.api.data_stats import RelayedStats
@@ -23,7 +23,7 @@ from fog_common.wire.api.logs import WorkerLog
 from fog_common.wire.api.models import ModelDetails, ModelList, ModelRemoved, ModelTagged, Pushed, VersionTag
 from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.rollouts import RolloutStatus
-from fog_common.wire.api.trust import AuditLog, NodeRevoked, NodeSet, OperatorRole, RevocationList, Right
+from fog_common.wire.api.trust import AuditLog, NodeLabels, NodeRevoked, NodeSet, OperatorRole, RevocationList, Right
 from fog_common.wire.data_stats import StatsAsk
 from fog_common.wire.logs import LineCount, LogCursor
 from fog_common.wire.modules import ShippedModule
@@ -301,6 +301,10 @@ class SetNode(Question[NodeSet], frozen=True):
     """To add …"""
     without: tuple[Right, ...] = ()
     """… and to take away."""
+    labels: NodeLabels | UnsetType = UNSET
+    """Labels to set. They win over those in the agent's configuration."""
+    without_labels: tuple[Id, ...] | UnsetType = UNSET
+    """Keys of labels to remove."""
 
 
 class RemoveNode(Question[NodeRemoved], frozen=True):

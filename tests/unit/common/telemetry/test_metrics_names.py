@@ -45,6 +45,7 @@ LABELS = {
     "codec",
     "data",
     "unit",
+    "holder",
 }
 UNITS = ("_seconds", "_bytes", "_joules", "_grams", "_watts", "_celsius", "_ratio", "_bytes_per_second", "_timestamp_seconds")
 

@@ -1,0 +1,147 @@
+"""`fog-coordinator backup`: state, configuration and keys in one tar.gz, taken while the coordinator may run.
+
+The archive holds `backup.json` first, then `state/` and `config/`. The coordinator stores a file before its journal names it, and deletes it only
+after the journal has forgotten it. So the files that are there both before and after the journal is copied belong to that copy.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import tarfile
+import tempfile
+from operator import attrgetter
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from fog_common.errors import ConfigError, FogError
+from fog_common.program.durable import sync_folder
+from fog_common.program.version import VERSION
+from fog_coordinator.shell.config import CoordinatorConfig
+from fog_coordinator.shell.install import CREDENTIALS
+from fog_coordinator.shell.journal import JOURNAL_FILE, VERSIONS, copy_journal
+
+BACKUP_FORMAT: Final = 1
+MANIFEST: Final = "backup.json"
+TRIES: Final = 5
+_UNFINISHED: Final = re.compile(r"\..*|[0-9a-f]{64}\.\w+")
+"""Names of files that are still being written."""
+
+
+class Manifest(msgspec.Struct, frozen=True, kw_only=True):
+    format: int = BACKUP_FORMAT
+    version: str
+    fleet: str
+    nodes: int
+    jobs: int
+    model_versions: int
+    has_ca_key: bool
+    config: str
+    """The name of the coordinator's file in `config/`; '' without one."""
+    state_dir: str
+    """As that file sets it."""
+    journal_url: bool
+    """Whether that file sets `journal`."""
+    elsewhere: dict[str, str]
+    """Name in `config/` -> original path, of the files that it names outside its own folder."""
+
+    @property
+    def text(self) -> str:
+        ca = "with" if self.has_ca_key else "without"
+        return f"fleet {self.fleet}: {self.nodes} nodes, {self.jobs} jobs, {self.model_versions} model versions, {ca} the CA's key"
+
+
+def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, state: Path) -> Manifest:
+    """Write the archive, whole or not at all, readable by its owner alone. ConfigError for a wrong path; FogError if the state cannot be copied."""
+    try:
+        if file.exists():
+            raise ConfigError(f"{file} exists already; name a new file, so that the earlier backup stays")
+        if not config.journal and not (state / JOURNAL_FILE).is_file():
+            raise ConfigError(f"{state} holds no journal; pass the coordinator's --config or --state-dir")
+        if not file.parent.is_dir():
+            raise ConfigError(f"{file.parent} is not a folder; create it first")
+        settings, elsewhere = _config_files(config, config_file.absolute(), state) if config_file is not None else ({}, {})
+        for _ in range(TRIES):
+            with tempfile.TemporaryDirectory(prefix=".backup-", dir=file.parent) as name:
+                scratch, stored = Path(name), _stored(state)
+                rows = copy_journal(config.journal or f"sqlite:///{state / JOURNAL_FILE}", scratch / JOURNAL_FILE)
+                if _stored(state) != stored:
+                    continue
+                manifest = Manifest(
+                    version=VERSION,
+                    fleet=config.fleet,
+                    nodes=rows["nodes"],
+                    jobs=rows["jobs"],
+                    model_versions=rows[VERSIONS.name],
+                    has_ca_key=bool(config.ca_key),
+                    config=config_file.name if config_file is not None else "",
+                    state_dir=config.state_dir,
+                    journal_url=bool(config.journal),
+                    elsewhere=elsewhere,
+                )
+                (scratch / MANIFEST).write_bytes(msgspec.json.encode(manifest))
+                members = {MANIFEST: scratch / MANIFEST, f"state/{JOURNAL_FILE}": scratch / JOURNAL_FILE}
+                members |= {f"state/{path.relative_to(state)}": path for path in stored} | {f"config/{key}": path for key, path in settings.items()}
+                try:
+                    _pack(scratch / "draft", members)
+                except FileNotFoundError:
+                    continue
+                if stored.items() <= _stored(state).items():
+                    (scratch / "draft").rename(file)
+                    sync_folder(file.parent)
+                    return manifest
+    except OSError as error:
+        remedy = "; run it with sudo" if isinstance(error, PermissionError) else ""
+        raise ConfigError(f"no backup was written: {error.filename or file}: {error.strerror or error}{remedy}") from None
+    raise FogError(
+        f"no backup was written: results or models in {state} changed during each of {TRIES} tries; try again, or stop the coordinator first"
+    )
+
+
+def _stored(state: Path) -> dict[Path, int]:
+    """The finished results and files of the registry, each with its inode, which changes when it is replaced."""
+    found, folders = {}, [folder for folder in (state / "files", state / "results") if folder.exists()]
+    for folder in folders:
+        for entry in os.scandir(folder):
+            if _UNFINISHED.fullmatch(entry.name):
+                continue
+            if entry.is_dir():
+                folders.append(Path(entry))
+            else:
+                found[Path(entry)] = entry.inode()
+    return found
+
+
+def _config_files(config: CoordinatorConfig, file: Path, state: Path) -> tuple[dict[str, Path], dict[str, str]]:
+    """(name in `config/` -> path, Manifest.elsewhere): the configuration, the files that it names, and the rest of a folder of `broker init`."""
+    folder, paths = Path(os.path.abspath(file.parent)), [file]
+    if (folder / "mosquitto.conf").is_file():
+        near = [path for pattern in ("[!.]*", "[!.]*/[!.]*") for path in sorted(folder.glob(pattern)) if path.is_file() or path.is_dir()]
+        paths += [path for path in near if not path.resolve().is_relative_to(state.resolve()) and path.suffix not in (".tgz", ".gz")]
+    files, elsewhere = {os.path.relpath(path, folder): path for path in paths}, dict[str, str]()
+    for key in CREDENTIALS:
+        if (config.identity is None and key.startswith("identity.")) or not (named := attrgetter(key)(config)):
+            continue
+        path = Path(os.path.abspath(named))
+        if not path.is_file():
+            raise ConfigError(f"{file}: {key}: {path} is missing, so no backup was written")
+        if path.is_relative_to(folder):
+            files[str(path.relative_to(folder))] = path
+        elif str(path) not in elsewhere.values():
+            files[f"elsewhere/{key}"], elsewhere[f"elsewhere/{key}"] = path, str(path)
+    return files, elsewhere
+
+
+def _pack(file: Path, members: dict[str, Path]) -> None:
+    """Links between members stay links: results share their bytes with the registry, and agent.yaml may stand for a file beside it."""
+    with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as stream:
+        with tarfile.open(fileobj=stream, mode="w:gz", compresslevel=1) as archive:
+            for name, path in members.items():
+                sibling = (
+                    path.is_symlink() and path.is_file() and "/" not in os.readlink(path) and str(Path(name).parent / os.readlink(path)) in members
+                )
+                archive.add(path if sibling else path.resolve(), name, recursive=False)
+        stream.flush()
+        os.fsync(stream.fileno())

@@ -1,0 +1,130 @@
+"""`fog-coordinator restore`: unpack a backup beside its folders, check all of it, and only then move it in. Nothing is ever overwritten."""
+
+from __future__ import annotations
+
+import filecmp
+import gzip
+import os
+import shutil
+import tarfile
+import tempfile
+import zlib
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import IO, cast
+
+import msgspec
+
+from fog_common.errors import ConfigError, Refused
+from fog_common.formats import check_format
+from fog_common.program.durable import sync_folder
+from fog_coordinator.shell.backup import BACKUP_FORMAT, MANIFEST, Manifest
+from fog_coordinator.shell.journal import JOURNAL_FILE
+
+
+def restore(file: Path, state: Path, config: Path | None) -> Manifest:
+    """Restore the state into a folder that the caller has locked, and configuration and keys into `config`, unless that is None.
+
+    ConfigError for a damaged file or a folder that cannot be written; Refused if something would be overwritten.
+    """
+    if any(state.glob(f"{JOURNAL_FILE}*")):
+        raise Refused(f"{state} holds a journal already; move the folder's contents away first, or pass another --state-dir")
+    try:
+        with gzip.open(file) as stream, tarfile.open(fileobj=stream, mode="r|") as archive, ExitStack() as stack:
+            manifest = _manifest(file, archive)
+            folders = {"state": state} | ({"config": config} if config is not None and manifest.config else {})
+            staged = {}
+            for part, folder in folders.items():
+                folder.mkdir(parents=True, exist_ok=True)
+                staged[part] = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=".restore-", dir=folder)))
+            _unpack(archive, staged)
+            while stream.read(1 << 20):  # gzip compares its checksum at the end
+                pass
+            if not (staged["state"] / JOURNAL_FILE).is_file():
+                raise tarfile.ReadError("it has no journal")
+            if os.geteuid() == 0:  # systemd corrects the owners of a state folder's files only if that of the folder is wrong
+                for path in staged["state"].rglob("*"):
+                    os.lchown(path, state.stat().st_uid, state.stat().st_gid)
+            moves = [move for part, folder in folders.items() for move in _moves(staged[part], folder)]
+            for source, target in sorted(moves, key=lambda move: move[1].name == JOURNAL_FILE):  # last, so that a broken restore can be repeated
+                source.rename(target)
+                sync_folder(target.parent)
+    except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError, msgspec.MsgspecError, ValueError) as error:
+        raise ConfigError(f"{file} is damaged, or is no file of `fog-coordinator backup` ({error}); nothing was restored") from None
+    except OSError as error:
+        remedy = "; run it with sudo" if isinstance(error, PermissionError) else ""
+        raise ConfigError(f"cannot restore: {error.filename or state}: {error.strerror or error}{remedy}") from None
+    return manifest
+
+
+def remaining_steps(manifest: Manifest, state: Path, config: Path | None) -> list[str]:
+    """What a person has to do before the configuration finds all that was restored."""
+    steps = [f"remove `journal` from {manifest.config}: the journal is now {state / JOURNAL_FILE}"] if manifest.journal_url else []
+    if manifest.state_dir and Path(manifest.state_dir).expanduser().resolve() != state.resolve():
+        steps.append(f"the state was in {manifest.state_dir}; start the coordinator with {state} as its state_dir")
+    if config is not None:
+        steps += [f"copy {config / name} to {path}, where {manifest.config} expects it" for name, path in manifest.elsewhere.items()]
+    return steps
+
+
+def _manifest(file: Path, archive: tarfile.TarFile) -> Manifest:
+    first = archive.next()
+    if first is None or first.name != MANIFEST or not first.isfile() or first.size > 1 << 20:
+        raise tarfile.ReadError(f"it does not begin with {MANIFEST}")
+    fields = msgspec.json.decode(cast(IO[bytes], archive.extractfile(first)).read(), type=dict)
+    check_format(f"the backup {file}", fields.get("format"), BACKUP_FORMAT)
+    return msgspec.convert(fields, Manifest)
+
+
+def _unpack(archive: tarfile.TarFile, staged: dict[str, Path]) -> None:
+    """Debian 12's Python has no extraction filters, so this writes only the kinds of members that a backup has, inside their folders."""
+    files: dict[str, Path] = {}
+    while (member := archive.next()) is not None:
+        part, *below = member.name.split("/")
+        if part not in ("state", "config") or not below or {"", ".", ".."} & {*below}:
+            raise tarfile.ReadError(f"it has the member {member.name[:80]!r}")
+        if part not in staged:
+            continue
+        path = staged[part].joinpath(*below)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        if member.issym() and "/" not in member.linkname and member.linkname != "..":
+            path.symlink_to(member.linkname)
+            continue
+        if member.isdir():
+            path.mkdir(exist_ok=True)
+        elif member.islnk() and member.linkname in files:
+            try:
+                os.link(files[member.linkname], path)
+            except OSError:
+                with files[member.linkname].open("rb") as content:
+                    _write(content, path)
+        elif member.isfile():
+            _write(cast(IO[bytes], archive.extractfile(member)), path)
+            files[member.name] = path
+        else:
+            raise tarfile.ReadError(f"{member.name[:80]!r} is no plain file")
+        path.chmod(member.mode & 0o777)
+        with suppress(LookupError, PermissionError):  # mosquitto's files belong to its user, whose number differs between machines
+            shutil.chown(path, member.uname, member.gname)
+    for folder in {path.parent for path in files.values()}:
+        sync_folder(folder)
+
+
+def _write(content: IO[bytes], path: Path) -> None:
+    with path.open("xb") as file:
+        shutil.copyfileobj(content, file)
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def _moves(source: Path, target: Path) -> list[tuple[Path, Path]]:
+    """The renames that merge a staged file or folder into its place. Refused if a file there differs."""
+    if not os.path.lexists(target):
+        return [(source, target)]
+    if source.is_dir() and not source.is_symlink() and target.is_dir():
+        return [move for path in sorted(source.iterdir()) for move in _moves(path, target / path.name)]
+    if target.is_file() and filecmp.cmp(source, target, shallow=False):
+        return []
+    raise Refused(
+        f"{target} differs from the backup's, so nothing was restored; move it away, or keep this machine's configuration with --state-only"
+    )
