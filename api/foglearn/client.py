@@ -200,7 +200,7 @@ class Client:
                 if (reply := self.signer.opened(reply)) is None:
                     again = again if self.signer.stamp == stamp else 0.0
                     continue
-            return _body(reply)
+            return reply_body(reply)
         if not self._connected or self._silent == "broker":
             raise self._unreachable()
         raise Unreachable(
@@ -329,7 +329,7 @@ class Client:
         return Unreachable(f"the broker {self.where} cannot be reached ({self._why}); is it running, and is --broker or $FOGLEARN_BROKER right?")
 
 
-def _body(reply: Reply) -> Any:
+def reply_body(reply: Reply) -> Any:
     """The body, or the error as the type that has its exit code."""
     if not reply.exit_code:
         return reply.body

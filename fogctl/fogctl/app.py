@@ -39,6 +39,7 @@ from fogctl.verbs import (
     serving,
     top,
     topology,
+    ui,
     validate,
 )
 
@@ -74,6 +75,7 @@ rollout.register(app)
 plan.register(app)
 topology.register(app)
 top.register(app)
+ui.register(app)
 audit.register(app)
 doctor.register(app)
 app.add_typer(broker.app, name="broker")

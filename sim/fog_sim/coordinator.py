@@ -80,12 +80,12 @@ class SimCoordinator:
 
     def request(self, verb: str, **arguments: Any) -> Reply:
         """As fogctl would, without the wire: the answer comes at once, its body as the JSON that fogctl prints."""
-        reply = self._reply(verb, arguments)
+        reply = self.reply(verb, arguments)
         return Reply(reply.id, shown(reply.body) if reply.body is not None else {}, reply.exit_code, reply.error)
 
     def ask(self, question: Question[Body]) -> Body:
         """As `request`, for a question that the coordinator does not refuse."""
-        body: Body = self._reply(question.verb, msgspec.to_builtins(question)).body
+        body: Body = self.reply(question.verb, msgspec.to_builtins(question)).body
         return body
 
     def add_model(self, name: str, content: bytes = STANDIN, signature: Signature = STANDIN_SIGNATURE, **fields: Any) -> ModelVersion:
@@ -109,7 +109,7 @@ class SimCoordinator:
             self.core.registrar.on_checked(self.world.kernel.now, run_check(check, self.files))
             self._perform()
 
-    def _reply(self, verb: str, arguments: dict[str, Any]) -> Reply:
+    def reply(self, verb: str, arguments: dict[str, Any]) -> Reply:
         assert self.core is not None
         self._asked += 1
         session = f"s{self._asked}"

@@ -25,7 +25,7 @@ from fog_sim.network import Connection
 from fog_sim.world import Simulation
 from fogctl import app
 from fogctl.session import Session
-from foglearn.client import _body
+from foglearn.client import reply_body
 from foglearn.settings import Settings
 
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
@@ -84,7 +84,7 @@ class SimClient:
 
     def ask(self, question: Question[Body], *_: Any, **__: Any) -> Body:
         self.wait(self.pace_s)
-        body: Body = _body(self.world.coordinator._reply(question.verb, msgspec.to_builtins(question)))
+        body: Body = reply_body(self.world.coordinator.reply(question.verb, msgspec.to_builtins(question)))
         return body
 
     def wait(self, seconds: float) -> None:

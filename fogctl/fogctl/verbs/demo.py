@@ -20,9 +20,11 @@ from fog_common.wire.api.shown import shown
 from fogctl.jobfile import AllowOption, NameOption, SetOption, read_spec
 from fogctl.session import Session, command
 from fogctl.stopping import stoppable
+from fogctl.verbs.ui import WriteOption, opened, require_server
 from foglearn.bundled import examples_folder
 
 if TYPE_CHECKING:
+    from fogctl.web.server import WebServer
     from foglearn.fleet.local_fleet import LocalFleet
 
 DIGITS: Final = examples_folder() / "digits.yaml"
@@ -55,6 +57,8 @@ def register(app: typer.Typer) -> None:
         ] = None,
         keep: Annotated[bool, typer.Option("--keep", help="Keep the temporary folder with the state, the logs and the result.")] = False,
         stay: Annotated[bool, typer.Option("--stay", help="Keep the fleet running until Ctrl-C, so that you can try other commands on it.")] = False,
+        ui: Annotated[bool, typer.Option("--ui", help="Show the fleet in a browser while it trains. Implies --stay.")] = False,
+        write: WriteOption = False,
         allow_model: AllowOption = None,
     ) -> None:
         """Train with several agents on this machine, through a real MQTT broker."""
@@ -67,6 +71,10 @@ def register(app: typer.Typer) -> None:
 
         if broker not in {"auto", "mosquitto", "embedded"}:
             raise ConfigError(f"--broker: expected auto, mosquitto or embedded, got {broker!r}")
+        if write and not ui:
+            raise ConfigError("--write is for the web page; add --ui")
+        if ui:
+            require_server()
         check_folder((out or Path()).expanduser())
         text_path(tempfile.gettempdir(), "TMPDIR")
         folder = Path(tempfile.mkdtemp(prefix="foglearn-demo-"))
@@ -75,14 +83,14 @@ def register(app: typer.Typer) -> None:
             spec = read_spec(job or (FOG if sites else DIGITS), name=name, sets=sets, seed=seed)
             refuse_registered(spec)
             count = agents or spec["nodes"]["count"] or 4
-            with stoppable(), run_demo(session, folder, spec, count, broker, sites, details, unequal, allow_model or ()) as ran:
+            with stoppable(), run_demo(session, folder, spec, count, broker, sites, details, unequal, allow_model or (), ui, write) as ran:
                 fleet, data, lines = ran
                 if out is not None:
                     with fleet.patient_client(session.out.note) as client:
                         data["result"] = fetch(client, data["job"], out.expanduser())
                     lines += written_lines(data["result"])
                 lines += [f"kept in {folder}"] if keep else []
-                if stay:
+                if stay or ui:
                     _stay(session, fleet, spec["name"] if method_of(job_from(spec)).gives_model else "", data, lines)
                     return
             session.out.result(data, lines)
@@ -116,6 +124,8 @@ def run_demo(
     details: bool = False,
     unequal: bool = False,
     allowed: Sequence[str] = (),
+    ui: bool = False,
+    write: bool = False,
 ) -> Iterator[tuple[LocalFleet, dict[str, Any], list[str]]]:
     """Run a job on a local fleet; gives (the fleet, data for --json, closing table for a person). JobFailed with the job's reason, ConfigError for a
     job or options that the fleet cannot serve."""
@@ -141,7 +151,7 @@ def run_demo(
     fleet = (UnequalFleet if unequal else LocalFleet)(folder, agents, broker=broker, sites=sites, agent_options=options, coordinator_options=methods)
     check_nodes(spec, fleet.places())
     check_fleet(job_from(spec), fleet.places())
-    with fleet:
+    with fleet, contextlib.ExitStack() as stack:
         assert fleet.broker is not None
         if fleet.broker.fallback:
             out.note(fleet.broker.fallback)
@@ -152,6 +162,7 @@ def run_demo(
             out.note(f"{site}: broker {own.name}, bridged to it; {', '.join(name for name in fleet.agents if fleet.site_of(name) == site)}")
         with fleet.patient_client(out.note) as client:
             fleet.wait_for_nodes(client, agents + 1, math.inf, out.note)
+            page = stack.enter_context(_page(session, fleet, client.user, write)) if ui else None
             name = submit(client, with_local_weights(spec), note=out.note).job
             status = follow(client, name, out)
             checked_end(status)
@@ -164,7 +175,20 @@ def run_demo(
         if passed:
             data |= {"broker_bytes": passed, "stray_bytes": strays}
             lines.append(f"{strays} bytes of a site's own traffic (d2d, broadcasts within the site) were seen at another broker")
+        if page is not None:
+            data["ui_link"] = page.link
+            lines += ["", f"web page: {page.link}"]
         yield fleet, data, lines
+
+
+@contextlib.contextmanager
+def _page(session: Session, fleet: LocalFleet, user: str, write: bool) -> Iterator[WebServer]:
+    from fogctl.web.gateway import ClientPool
+    from fogctl.web.operations import About
+
+    with contextlib.closing(ClientPool(fleet.client)) as pool, opened(session, pool, About(fleet.fleet, user, write)) as server:
+        session.out.note(f"web page: {server.link}")
+        yield server
 
 
 def check_nodes(spec: dict[str, Any], places: dict[str, tuple[str, str]]) -> None:

@@ -23,6 +23,7 @@ from fogctl.show.output import aligned, duration, figure_text, label, listing, s
 from fogctl.show.progress import ProgressView
 from fogctl.show.radio import radio_cells, radio_data, radio_lines
 from fogctl.stopping import stoppable
+from fogctl.verbs.ui import opened, require_server
 
 if TYPE_CHECKING:
     from fog_sim.world import Simulation
@@ -108,6 +109,7 @@ def register(app: typer.Typer) -> None:
             int, typer.Option("--parallel", min=1, max=256, metavar="N", help="Run the seeds in N processes. The results are the same.")
         ] = 1,
         limit: Annotated[float, typer.Option("--limit", min=1, metavar="SECONDS", help="Give up after this many simulated seconds.")] = 86_400.0,
+        ui: Annotated[bool, typer.Option("--ui", help="Show the finished run in a browser, until Ctrl-C.")] = False,
         allow_model: AllowOption = None,
     ) -> None:
         """Simulate a job on modelled machines and links.
@@ -125,19 +127,41 @@ def register(app: typer.Typer) -> None:
             raise ConfigError("--parallel runs seeds side by side, one simulation uses one core; add --seeds K")
         if local and (faults or trace or links != LINKS or level != Level.CHUNK):
             raise ConfigError("--local has no links, faults or event log; leave it out, or leave out --links, --level, --faults and --trace")
+        if ui and (seeds > 1 or local):
+            raise ConfigError("--ui shows one run with its links; leave out --seeds and --local")
+        if ui:
+            require_server()
         session.allow_methods()
         spec = read_spec(job, name=name, sets=sets, flat=not topology)
         check_folder((out or Path()).expanduser())
         setting = SimSetting(spec, nodes, str(topology or ""), links, level.value, str(faults or ""), seed, limit, tuple(allow_model or ()), local)
+        worlds: list[Simulation] = []
         with stoppable(), ProgressView() as view, open(trace, "w", encoding="utf-8") if trace else contextlib.nullcontext() as file:
             show = partial(view.show, spec["name"])
-            results = [_simulate(setting, show, file, out)] if seeds == 1 else _by_seed(setting, tuple(session.methods()), seeds, parallel, show)
+            results = (
+                [_simulate(setting, show, file, out, worlds.append)]
+                if seeds == 1
+                else _by_seed(setting, tuple(session.methods()), seeds, parallel, show)
+            )
         head = "in one process, without links:" if local else f"simulated, with links {links} at level {level}:"
-        if seeds == 1:
+        if ui:
+            _show_page(session, worlds[0], results[0].data, [head, *results[0].lines])
+        elif seeds == 1:
             session.out.result(results[0].data, [head, *results[0].lines])
         else:
             table = listing(list(results[0].cells), [list(result.cells.values()) for result in results], spare=("event log",))
             session.out.result({"runs": [result.data for result in results]}, [head, *table])
+
+
+def _show_page(session: Session, world: Simulation, data: dict[str, Any], lines: list[str]) -> None:
+    from fog_sim.coordinator import USER
+    from fogctl.web.gateway import SimulatedGateway
+    from fogctl.web.operations import About
+
+    about = About(world.fleet, USER, simulated=True)
+    with stoppable(), opened(session, SimulatedGateway(world), about) as server, contextlib.suppress(KeyboardInterrupt):
+        session.out.result({**data, "ui_link": server.link}, [*lines, "", "the web page runs until Ctrl-C:", server.link])
+        server.wait()
 
 
 def _by_seed(setting: SimSetting, methods: tuple[str, ...], seeds: int, parallel: int, show: Callable[..., None]) -> list[SimResult]:
@@ -160,7 +184,13 @@ def _run(setting: Any, methods: tuple[str, ...]) -> SimResult:
     return _simulate(setting, lambda fraction, *texts: advance(fraction))
 
 
-def _simulate(setting: SimSetting, show: Callable[..., None], trace: TextIO | None = None, out: Path | None = None) -> SimResult:
+def _simulate(
+    setting: SimSetting,
+    show: Callable[..., None],
+    trace: TextIO | None = None,
+    out: Path | None = None,
+    keep: Callable[[Simulation], None] = lambda world: None,
+) -> SimResult:
     """Run the job, and write its result to `out`. show: gets the fraction done and texts about it. Errors as of `foglearn.simulate`."""
     from fogctl.show.written import written_lines
     from foglearn.result import write_result
@@ -172,6 +202,7 @@ def _simulate(setting: SimSetting, show: Callable[..., None], trace: TextIO | No
 
     world, status, real_s = run_simulation(setting, progress, trace, lambda: show(0.0, "the nodes start"))
     progress(world, status.round, status.rounds, ended=True)
+    keep(world)
     result = (_local if setting.local else _result)(setting, world, status, real_s)
     if out is not None:
         bodies, read = simulated_results(world, status.job)

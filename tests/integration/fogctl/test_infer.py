@@ -20,7 +20,7 @@ from fog_coordinator.core import Core
 from fog_learning.serving.inference.messages import InferTensor, packed_texts
 from fog_sim.standins.sessions import standin_outputs
 from fogctl.session import Session
-from foglearn.client import _body
+from foglearn.client import reply_body
 from foglearn.inference import InferenceClient
 from support.cli import data_of, run
 from support.serving import REQUEST, SIGNATURE, ServingWorld
@@ -45,7 +45,7 @@ class Operator(SimClient):
         if not self.world.coordinator.alive:
             self.world.kernel.run(self.now() + timeout_s)
             raise Unreachable("the coordinator does not answer")
-        return _body(self.world.coordinator._reply(question.verb, msgspec.to_builtins(question)))
+        return reply_body(self.world.coordinator.reply(question.verb, msgspec.to_builtins(question)))
 
 
 def tensors(model, *arrays):

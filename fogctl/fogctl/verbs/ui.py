@@ -1,0 +1,80 @@
+"""`fogctl ui`: serve the web page and the HTTP API. `demo --ui` and `sim --ui` open the page in the same way."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Iterator
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from fog_common.errors import ConfigError
+from fogctl.session import Session, command
+from fogctl.stopping import stoppable
+
+if TYPE_CHECKING:
+    from fogctl.web.gateway import Gateway
+    from fogctl.web.operations import About
+    from fogctl.web.server import Listen, WebServer
+
+WriteOption = Annotated[bool, typer.Option("--write", help="Let the web page change the fleet. Otherwise it is read-only.")]
+
+
+def register(app: typer.Typer) -> None:
+    command(app, "ui")(ui)
+
+
+def ui(
+    session: Session,
+    write: WriteOption = False,
+    host: Annotated[str, typer.Option(metavar="ADDRESS", help="Address to listen on. Beyond loopback it needs TLS and --token-file.")] = "127.0.0.1",
+    port: Annotated[int, typer.Option(min=0, max=65_535, help="Port to listen on. 0 takes a free one.")] = 8780,
+    token_file: Annotated[Path | None, typer.Option(metavar="FILE", help="File with the token (default: a new one for each start).")] = None,
+    tls_cert: Annotated[Path | None, typer.Option(metavar="FILE", help="Certificate of this server, in PEM format.")] = None,
+    tls_key: Annotated[Path | None, typer.Option(metavar="FILE", help="Private key of that certificate.")] = None,
+    no_browser: Annotated[bool, typer.Option("--no-browser", help="Only print the link.")] = False,
+) -> None:
+    """Show the fleet in a browser, and serve the HTTP API, until Ctrl-C.
+
+    Everyone who has the token acts as your user, with your role.
+    """
+    require_server()
+    from fog_common.wire.api.verbs import Ping
+    from fogctl.web.gateway import ClientPool
+    from fogctl.web.operations import About
+    from fogctl.web.server import Listen
+
+    listen, settings = Listen(host, port, token_file, tls_cert, tls_key), session.settings()
+    session.allow_methods()
+    with stoppable(), contextlib.closing(ClientPool(session.client)) as pool:
+        role = pool.ask(Ping()).role
+        with opened(session, pool, About(settings.fleet, settings.user, write), listen, not no_browser) as server:
+            mode = f"with the role {role or 'that it has'}" if write else "read-only (--write allows changes)"
+            lines = [f"fleet {settings.fleet} as {settings.user}, {mode}; Ctrl-C ends the server", server.link]
+            with contextlib.suppress(KeyboardInterrupt):
+                session.out.result({"url": server.url, "ui_link": server.link, "write": write}, lines, wrap=False)
+                server.wait()
+
+
+def require_server() -> None:
+    if not (find_spec("starlette") and find_spec("uvicorn")):
+        raise ConfigError("the web page needs starlette and uvicorn: pip install 'foglearn[ui]'")
+
+
+@contextlib.contextmanager
+def opened(session: Session, gateway: Gateway, about: About, listen: Listen | None = None, browser: bool = True) -> Iterator[WebServer]:
+    """Run the server, by default on a free port, and show its page if a person sits at a desktop."""
+    import threading
+    import webbrowser
+
+    from fogctl.web.server import Listen, WebServer
+
+    with WebServer(gateway, about, listen or Listen(), lambda link: session.out.note(f"a browser has signed in; the next link is {link}")) as server:
+        has_desktop = sys.platform == "darwin" or os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
+        if browser and has_desktop and sys.stdout.isatty() and not session.out.json:
+            threading.Thread(target=webbrowser.open, args=(server.link,), daemon=True).start()  # some browsers return only when they are closed
+        yield server

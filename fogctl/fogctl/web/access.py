@@ -1,0 +1,68 @@
+"""Who may use the server: the token, the one-time code that a browser trades for it, and the names under which the server answers."""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Final
+
+from fog_common import config
+from fog_common.errors import ConfigError
+
+LOOPBACK_NAMES: Final = ("localhost", "127.0.0.1", "::1")
+_HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::[0-9]{1,5})?")
+
+
+class Access:
+    def __init__(self, token: str = "", names: Iterable[str] = (), on_login: Callable[[], None] = lambda: None) -> None:
+        """token: '' makes a random one, and a code for it. names: of this server, beside loopback. on_login: called once there is a new code."""
+        self.token = token or secrets.token_urlsafe(32)
+        self.code = "" if token else secrets.token_urlsafe(16)
+        self._names = {name.lower() for name in (*LOOPBACK_NAMES, *names)}
+        self._on_login = on_login
+
+    def knows_host(self, header: str) -> bool:
+        """A foreign name that resolves to this machine is DNS rebinding. The port is free, because an SSH tunnel changes it."""
+        if (found := _HOST.fullmatch(header.lower())) is None:
+            return False
+        name = found[1] or found[2]
+        return name in self._names or f"*.{name.partition('.')[2]}" in self._names
+
+    def admits(self, authorization: str) -> bool:
+        scheme, _, token = authorization.partition(" ")
+        return scheme.lower() == "bearer" and secrets.compare_digest(token.strip().encode(), self.token.encode())
+
+    def redeem(self, code: str) -> bool:
+        """Whether this is the code, which is then replaced."""
+        if not self.code or not secrets.compare_digest(code.encode(), self.code.encode()):
+            return False
+        self.code = secrets.token_urlsafe(16)
+        self._on_login()
+        return True
+
+
+def read_token(file: Path) -> str:
+    """ConfigError, which never quotes the file, unless it holds one long word."""
+    try:
+        with file.open("rb") as stream:
+            token = config.decoded(stream.read(4096), f"--token-file {file}").strip()
+    except OSError as error:
+        raise ConfigError(f"--token-file {file}: {error.strerror}") from None
+    if not re.fullmatch(r"[!-~]{16,512}", token):
+        raise ConfigError(f"--token-file {file}: expected one word of 16 to 512 ASCII characters; `openssl rand -hex 32` makes one")
+    return token
+
+
+def certificate_names(file: Path) -> list[str]:
+    """The names and addresses for which a PEM certificate holds. ConfigError without any."""
+    from cryptography import x509
+
+    try:
+        names = x509.load_pem_x509_certificate(file.read_bytes()).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except OSError as error:
+        raise ConfigError(f"--tls-cert {file}: {error.strerror}") from None
+    except (ValueError, x509.ExtensionNotFound):
+        raise ConfigError(f"--tls-cert {file}: expected a PEM certificate whose subjectAltName has this machine's name or address") from None
+    return [*names.get_values_for_type(x509.DNSName), *map(str, names.get_values_for_type(x509.IPAddress))]

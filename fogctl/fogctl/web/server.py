@@ -1,0 +1,94 @@
+"""uvicorn on a thread of its own, and the rules for where it may listen."""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Self
+
+import uvicorn
+
+from fog_common.errors import ConfigError, FogError
+from fogctl.web.access import Access, certificate_names, read_token
+from fogctl.web.app import WebApp
+from fogctl.web.gateway import Gateway
+from fogctl.web.operations import About
+
+
+@dataclass(frozen=True, slots=True)
+class Listen:
+    """The options of `fogctl ui`. ConfigError for a combination that would expose the token."""
+
+    host: str = "127.0.0.1"
+    port: int = 0
+    token_file: Path | None = None
+    tls_cert: Path | None = None
+    tls_key: Path | None = None
+
+    def __post_init__(self) -> None:
+        if (self.tls_cert is None) != (self.tls_key is None):
+            raise ConfigError("--tls-cert and --tls-key go together; pass both")
+        try:
+            is_loopback = ipaddress.ip_address(self.host).is_loopback
+        except ValueError:
+            is_loopback = self.host == "localhost"
+        if not is_loopback and not (self.tls_cert and self.token_file):
+            raise ConfigError(f"--host {self.host}: beyond loopback the server needs --tls-cert, --tls-key and --token-file; or use an SSH tunnel")
+
+
+class WebServer:
+    """It answers inside its `with` block."""
+
+    def __init__(self, gateway: Gateway, about: About, listen: Listen = Listen(), on_link: Callable[[str], None] = lambda link: None) -> None:
+        """on_link: gets the next link when one was used. ConfigError if a file is wrong, or the port is taken."""
+        names = certificate_names(listen.tls_cert) if listen.tls_cert else [listen.host]
+        self.access = Access(read_token(listen.token_file) if listen.token_file else "", names, lambda: on_link(self.link))
+        settings = uvicorn.Config(
+            WebApp(gateway, about, self.access),
+            ssl_certfile=listen.tls_cert,
+            ssl_keyfile=listen.tls_key,
+            lifespan="off",
+            ws="none",
+            log_config=None,
+            access_log=False,
+            proxy_headers=False,
+            server_header=False,
+            timeout_graceful_shutdown=1,
+        )
+        try:
+            settings.load()
+        except OSError as error:
+            raise ConfigError(f"--tls-key {listen.tls_key}: expected the PEM key of {listen.tls_cert} ({error.strerror})") from None
+        try:
+            self._socket = socket.create_server((listen.host, listen.port), family=socket.AF_INET6 if ":" in listen.host else socket.AF_INET)
+        except OSError as error:
+            raise ConfigError(f"cannot listen on {listen.host}:{listen.port}: {error.strerror}; choose another --port or --host") from None
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
+        name = listen.host if listen.host in names else next((name for name in names if "*" not in name), "localhost")
+        self.port: int = self._socket.getsockname()[1]
+        self.url = f"{'https' if listen.tls_cert else 'http'}://{f'[{name}]' if ':' in name else name}:{self.port}"
+        self._server = uvicorn.Server(settings)
+        self._thread = threading.Thread(target=self._server.run, args=([self._socket],), name="web", daemon=True)
+
+    @property
+    def link(self) -> str:
+        """For a browser. The code is in the fragment, which reaches no log."""
+        return f"{self.url}/#code={self.access.code}" if self.access.code else f"{self.url}/"
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._server.should_exit = True
+        self._thread.join(3.0)
+        self._socket.close()
+
+    def wait(self) -> None:
+        """Until KeyboardInterrupt."""
+        self._thread.join()
+        raise FogError("the web server has stopped; run it again with --debug to see why")

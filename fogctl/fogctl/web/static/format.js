@@ -1,0 +1,47 @@
+// Figures as fogctl prints them (fogctl/show/output.py).
+const known =
+  (format) =>
+  (value, ...rest) =>
+    value == null ? "–" : format(value, ...rest);
+
+export const size = known((bytes) => {
+  const power = Math.max(0, Math.min(4, Math.floor(Math.log2(bytes) / 10)));
+  return `${(bytes / 1024 ** power).toFixed(power ? 1 : 0)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+});
+
+export const duration = known((seconds) => {
+  const whole = Math.round(seconds),
+    minutes = Math.floor(whole / 60),
+    hours = Math.floor(minutes / 60);
+  if (seconds < 60) return `${seconds.toFixed(1)} s`;
+  return hours >= 48 ? `${Math.floor(hours / 24)} days` : hours ? `${hours} h ${minutes % 60} min` : `${minutes} min ${whole % 60} s`;
+});
+
+export const short = known((value) => (typeof value === "number" ? String(Number(value.toPrecision(4))) : String(value)));
+export const figure = known((value, unit) =>
+  !unit ? value.toFixed(4) : unit === "B" ? size(value) : unit === "s" ? duration(value) : `${short(value)} ${unit}`,
+);
+export const joules = known((value) => (value >= 1e4 ? `${(value / 1e3).toFixed(1)} kJ` : `${value.toFixed(1)} J`));
+export const percent = known((ratio) => `${(100 * ratio).toFixed(0)} %`);
+export const measure = known((value, unit, factor = 1) => `${(value * factor).toFixed(1)} ${unit}`);
+export const moment = known((at) => new Date(at * 1000).toLocaleString("sv")); // Swedish dates are ISO dates
+export const day = (at) => moment(at).slice(0, 10);
+export const count = (number, noun) => `${number} ${noun}${number === 1 ? "" : "s"}`;
+export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+export const title = (headline) => capital(headline.title.startsWith(headline.name) ? headline.name : headline.title);
+export const pairs = (labels) =>
+  Object.entries(labels)
+    .map(([key, value]) => `${key}=${value}`)
+    .sort();
+export const items = (text) =>
+  text
+    .split(/\s*\n\s*/)
+    .map((line) => line.trim())
+    .filter(Boolean);
+export const nodeState = (node) =>
+  node.revoked ? "revoked" : node.stopped ? "stopped" : node.draining && node.state === "online" ? "draining" : node.state;
+export const hasEnded = (job) => ["finished", "failed", "cancelled"].includes(job.state);
+
+/** A fogctl line that is safe to paste into a shell. */
+export const commandLine = (words) =>
+  ["fogctl", ...words].map((word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`)).join(" ");

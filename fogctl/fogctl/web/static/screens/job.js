@@ -1,0 +1,125 @@
+// Job: where it is and what it waits for, its tree, curves and costs.
+import { Action } from "../action.js";
+import { download, loadJob, post, useAnswer, usePoll } from "../api.js";
+import { Curves } from "../chart.js";
+import { count, duration, figure, hasEnded, joules, percent, short, size, title } from "../format.js";
+import { html, useState } from "../preact.js";
+import { Tree } from "../tree.js";
+import { Card, Heading, Table, empty, meter, nodeLink, notice, pending, select, sentence, tiles, tone } from "../widgets.js";
+import { JobLog, WorkerLog, readsWorkerLogs } from "./logs.js";
+import { Serving } from "./serving.js";
+
+function actions({ job, ...status }) {
+  const verb = (name, about, more) => html`
+    <${Action} name=${name} subject=${job} about=${about} command=${() => ["job", name.toLowerCase(), job]}
+      run=${() => post(`job.${name.toLowerCase()}`, { job, ...more })} />`;
+  if (!hasEnded(status))
+    return [
+      status.state === "paused"
+        ? verb("Resume", "The job continues as soon as its nodes are free.")
+        : verb("Pause", "The job frees its nodes and keeps its progress."),
+      status.started_at != null && verb("Stop", status.serving ? "The nodes stop answering." : "The job finishes now, with its current model."),
+      !(status.serving && status.started_at != null) &&
+        verb("Cancel", "The job ends as cancelled. Its newest model stays available.", { keep: true }),
+    ];
+  return (
+    !status.serving &&
+    (status.digest || status.state === "finished") &&
+    html`
+    <${Action} key="result" name="Download" kind="primary" needs="read" subject=${job} about="The weights and metrics, as a ZIP archive."
+      command=${() => ["job", "result", job]} run=${() => download("job.download", { job }, `${job}.zip`)} />`
+  );
+}
+
+function shares(status, usage) {
+  const slots = new Map(status.slots.map((slot) => [slot.node, slot]));
+  const sources = new Map(status.sources.map((source) => [source.node, source]));
+  const roles = new Map([...status.tasks.map((task) => task.node), ...Object.keys(usage)].map((node) => [node, new Set()]));
+  status.tasks.forEach((task) => roles.get(task.node).add(task.role));
+  const rows = [...roles.keys()].map((node) => ({ ...slots.get(node), ...usage[node], node }));
+  const [headline] = status.headline;
+  const columns = [
+    ["Node", (row) => nodeLink(row.node)],
+    ["Role", (row) => [...roles.get(row.node)].join(", ") || "–"],
+    ["Samples", (row) => row.rows ?? "–", "number"],
+    ["Rounds counted", (row) => (row.rounds ? meter(row.rounds.share, percent(row.rounds.share)) : "–")],
+    status.by_node && [title(headline), (row) => figure(row.rating, headline.unit), "number"],
+    sources.size > 0 && ["Adds", (row) => figure(sources.get(row.node)?.adds), "number"],
+    ["Sent", (row) => size(row.sent_bytes), "number"],
+    ["Received", (row) => size(row.received_bytes), "number"],
+    ["Energy, with idle", (row) => joules(row.joules), "number"],
+  ];
+  return html`<${Card} name="Each node's share"><${Table} rows=${rows} id=${(row) => row.node} first=${20} columns=${columns} /><//>`;
+}
+
+function Placed({ status }) {
+  const poll = useAnswer("topology", { job: status.job });
+  const awaited = new Set(status.waits.filter((wait) => !wait.minor).flatMap((wait) => wait.who));
+  return html`
+    <div class="beside">
+      <${Card} name="Tree" note="An edge shows all that the node on its right has sent (↑) and received (↓) for this job.">
+        ${poll.data?.nodes.length ? html`<${Tree} tree=${poll.data} awaited=${awaited} />` : pending(poll)}
+      <//>
+      <${Curves} jobs=${[status]} />
+    </div>
+    ${shares(status, poll.data?.usage ?? {})}`;
+}
+
+function training(status) {
+  const { bytes, energy_j: energy, privacy } = status;
+  const amount = ({ budget }, value) => (budget.endsWith("bytes") ? size : budget.endsWith("joules") ? joules : duration)(value);
+  const budgets = [
+    ["Budget", (use) => `${use.budget.replace("_", " ")} ${use.node}`],
+    ["Share", (use) => meter(use.ratio, percent(use.ratio))],
+    ["Used", (use) => amount(use, use.used), "number"],
+    ["Limit", (use) => amount(use, use.limit), "number"],
+  ];
+  const classes = [
+    ["Class", (each) => each.name],
+    ["Samples", (each) => each.examples, "number"],
+    ["Precision", (each) => figure(each.precision), "number"],
+    ["Recall", (each) => figure(each.recall), "number"],
+    ["F1", (each) => meter(each.f1, figure(each.f1))],
+  ];
+  return html`
+    ${tiles([
+      ...status.headline.slice(0, 3).map((each) => [title(each), figure(status.metrics[each.name], each.unit), each.title]),
+      ["Round", `${status.round} of ${status.rounds}`, duration(status.wall_s)],
+      ["Bytes", size(bytes.total), `${size(bytes.up)} up, ${size(bytes.d2d)} D2D`],
+      ["Energy", joules(energy.value), energy.source && `for training, ${energy.source}`],
+      privacy?.epsilon_spent != null && ["Privacy spent", `ε ${short(privacy.epsilon_spent)}`, `per ${privacy.unit}`],
+    ])}
+    ${
+      status.tasks.length
+        ? html`<${Placed} status=${status} />`
+        : html`<div class="beside"><${Card} name="Tree">${empty("The job has no nodes.")}<//><${Curves} jobs=${[status]} /></div>`
+    }
+    ${status.budgets.length > 0 && html`<${Card} name="Budgets"><${Table} rows=${status.budgets} columns=${budgets} /><//>`}
+    ${status.class_metrics && html`<${Card} name="Classes"><${Table} rows=${status.class_metrics.classes} first=${12} columns=${classes} /><//>`}`;
+}
+
+export function Job({ name }) {
+  const poll = usePoll((previous) => loadJob(name, previous));
+  const [node, setNode] = useState("");
+  const status = poll.data;
+  if (!status) return html`<${Heading} name=${name} />${pending(poll)}`;
+  const about = [
+    status.method,
+    count(status.nodes, "node"),
+    `by ${status.user}`,
+    status.sealed && "sealed",
+    status.version && `model ${status.version}`,
+  ];
+  const logs = [["", "coordinator"], ...[...new Set(status.tasks.map((task) => task.node))].map((each) => [each])];
+  return html`
+    <${Heading} name=${name} state=${status.state} about=${about.filter(Boolean).join(" · ")}>${actions(status)}<//>
+    <div class="card status ${tone(status.state)}">
+      <p>${sentence(status.line)}</p>
+      ${!status.serving && html`<progress aria-label="Rounds" value=${status.round / (status.rounds || 1)} />`}
+    </div>
+    ${status.problems.slice(0, 10).map((problem) => notice(problem))}
+    ${status.serving ? html`<${Serving} status=${status} />` : training(status)}
+    <${Card} name="Log" tools=${readsWorkerLogs() && select("Whose log", node, setNode, logs)}>
+      ${node ? html`<${WorkerLog} job=${name} node=${node} />` : html`<${JobLog} job=${name} />`}
+    <//>`;
+}

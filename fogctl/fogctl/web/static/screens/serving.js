@@ -1,0 +1,121 @@
+// A serving job: its nodes, its rollout with the gates, and a trial with a file.
+import { Action } from "../action.js";
+import { post, upload, useAnswer } from "../api.js";
+import { commandLine, count, figure, hasEnded, short } from "../format.js";
+import { html, useState } from "../preact.js";
+import { Card, Table, badge, meter, nodeLink, notice, pending, select, sentence, tiles } from "../widgets.js";
+
+const MOST_BYTES = 32 * 2 ** 20;
+
+export function Rollout({ job, name = "Rollout", children }) {
+  const poll = useAnswer("rollout.status", { job });
+  const rollout = poll.data;
+  if (!rollout) return html`<${Card} name=${name}>${pending(poll)}<//>`;
+  const { phase, model } = rollout;
+  const steer = (text, action, about) => html`
+    <${Action} name=${text} subject="${model}:${rollout.new}" about=${about} command=${() => ["rollout", "--job", job, `--${action}`]}
+      run=${() => post("rollout.steer", { job, action })} />`;
+  const tools = [
+    phase && badge(phase),
+    phase === "canary" && steer("Promote", "promote", "All nodes switch to this version, whatever the gates say."),
+    ["exporting", "canary", "loading", "switching"].includes(phase) && steer("Abort", "abort", `All nodes return to ${model}:${rollout.old}.`),
+    phase === "done" && steer("Roll back", "rollback", `All nodes return to ${model}:${rollout.old}.`),
+  ];
+  const gates = [
+    ["Gate", (gate) => gate.gate],
+    ["Measured", (gate) => gate.measured],
+    ["Needed", (gate) => gate.needed],
+    ["Result", (gate) => badge(gate.passed ? "passed" : phase === "canary" ? "not yet" : "not met")],
+  ];
+  return html`
+    <${Card} name=${name} tools=${tools} note=${rollout.advice}>
+      <div class="body">
+        <p>${sentence(rollout.line)}</p>
+        ${Object.entries(rollout.answering).map(([version, nodes]) => html`<p class="muted">${model}:${version} answers on ${count(nodes, "node")}</p>`)}
+        ${Object.entries(rollout.behind)
+          .slice(0, 10)
+          .map(([node, why]) => html`<p>${nodeLink(node)} ${why || "has yet to catch up"}</p>`)}
+        ${children}
+      </div>
+      ${rollout.gates.length > 0 && html`<${Table} rows=${rollout.gates} columns=${gates} />`}
+    <//>`;
+}
+
+function answers(found) {
+  const probability = (row) => row.scores?.[row.answer];
+  const columns = [
+    ["Sample", (row) => row.row],
+    [
+      "Answer",
+      (row) =>
+        [row.answer]
+          .flat()
+          .map((value) => short(value))
+          .join(", "),
+    ],
+    found.answers.some((row) => probability(row) != null) && ["Probability", (row) => meter(probability(row), figure(probability(row)))],
+    "anomalies" in found && ["Score", (row) => figure(row.score), "number"],
+  ];
+  const metrics = ["accuracy", "rmse"]
+    .filter((key) => found[key] != null)
+    .map((key) => `; ${key} ${figure(found[key])} on ${found.labelled} samples`);
+  return html`
+    ${found.notes.map((note) => notice(note))}
+    ${found.column_order && notice(`The values have no names, and were taken in the order ${found.column_order.join(", ")}.`)}
+    <${Table} rows=${found.answers} first=${10} columns=${columns} />
+    <p class="note" role="status">Answered by ${found.model}:${found.version} on ${found.nodes.join(", ")}${metrics}</p>`;
+}
+
+function Trial({ model, nodes }) {
+  const [node, setNode] = useState("");
+  const [{ name = "FILE", busy, found, error }, setState] = useState({});
+  async function send({ target }) {
+    const [file] = target.files;
+    if (!file) return;
+    setState({ name: file.name, busy: true });
+    try {
+      if (file.size > MOST_BYTES) throw new Error(`${file.name} is larger than 32 MiB; use the command for it.`);
+      setState({ name: file.name, found: await upload("infer", { model, node, name: file.name }, file) });
+    } catch (caught) {
+      setState({ name: file.name, error: caught.message });
+    }
+    target.value = ""; // so that the same file can be chosen again
+  }
+  return html`
+    <${Card} name="Try it" tools=${select("Node that answers", node, setNode, [["", "any node"], ...nodes.map((each) => [each.node])])}>
+      <div class="body">
+        <label>An image, a table, an array or a text file<input type="file" onChange=${send} /></label>
+        <pre class="command">${commandLine(["infer", model, name, ...(node ? ["--node", node] : [])])}</pre>
+      </div>
+      ${busy && pending({})}${notice(error, "bad")}${found && answers(found)}
+    <//>`;
+}
+
+export function Serving({ status }) {
+  const { serving } = status;
+  const answering = serving.nodes.filter((node) => node.state === "answering");
+  const columns = [
+    ["Node", (node) => nodeLink(node.node)],
+    ["State", (node) => badge(node.state)],
+    ["Version", (node) => node.version || "–", "number"],
+    ["Requests", (node) => node.requests, "number"],
+    ["Errors", (node) => node.errors, "number"],
+    ["Runs on", (node) => node.cut?.taken || node.provider],
+    ["Address on the node", (node) => [node.url, " ", sentence(node.note)], "text"],
+  ];
+  return html`
+    ${tiles([
+      ["Model", `${serving.model}:${serving.version}`, serving.precision],
+      ["Answering", count(answering.length, "node"), `of ${serving.nodes.length} selected`],
+      ["Requests", serving.requests, count(serving.errors, "error")],
+    ])}
+    ${
+      !hasEnded(status) &&
+      html`
+      <div class="beside">
+        <${Trial} model=${serving.model} nodes=${answering} />
+        <${Rollout} job=${status.job}><a href="#/models">Roll out another version</a><//>
+      </div>`
+    }
+    <${Card} name="Nodes"><${Table} rows=${serving.nodes} id=${(node) => node.node} columns=${columns} none="No node serves this job." /><//>`;
+}

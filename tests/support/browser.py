@@ -1,0 +1,74 @@
+"""A person at the web page, in Debian's Chromium."""
+
+import shutil
+from contextlib import contextmanager
+
+from playwright.sync_api import expect, sync_playwright
+
+CHROMIUM = shutil.which("chromium")
+PATIENCE_MS = 120_000
+
+
+@contextmanager
+def chromium():
+    """It resolves no name, so nothing leaves loopback."""
+    expect.set_options(timeout=PATIENCE_MS)
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(
+            executable_path=CHROMIUM, args=["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+        )
+        yield browser
+        browser.close()
+
+
+class Visitor:
+    def __init__(self, browser, link, width=1440, height=900, **options):
+        self.origin = link.partition("#")[0]
+        self.faults = []
+        """Console errors, exceptions, alerts and requests to other origins."""
+        self.context = browser.new_context(viewport={"width": width, "height": height}, locale="en-GB", **options)
+        self.context.set_default_timeout(PATIENCE_MS)
+        self.context.on("console", lambda message: message.type == "error" and self.faults.append(message.text))
+        self.context.on("weberror", lambda error: self.faults.append(str(error.error)))
+        self.context.on("dialog", lambda dialog: (self.faults.append(dialog.message), dialog.dismiss()))
+        self.context.on("request", lambda request: request.url.removeprefix("blob:").startswith(self.origin) or self.faults.append(request.url))
+        self.page = self.context.new_page()
+        self.page.goto(link)
+        expect(self.page.locator("h1")).to_be_visible()
+
+    def open(self, path):
+        self.page.goto(f"{self.origin}#/{path}")
+        expect(self.page).to_have_title(f"{path.partition('/')[2] or path.capitalize() or 'Fleet'} · foglearn")
+        expect(self.page.locator(".loading")).to_have_count(0)
+
+    def card(self, name):
+        return self.page.get_by_role("region", name=name, exact=True)
+
+    def row(self, card, text):
+        return self.card(card).get_by_role("row").filter(has=self.page.get_by_text(text, exact=True))
+
+    def tile(self, name):
+        return self.page.locator(f'.tiles dt:text-is("{name}") + dd')
+
+    def button(self, name, within=None):
+        return (within or self.page).get_by_role("button", name=name, exact=True)
+
+    def act(self, name, within=None, **fields):
+        """Press a button, fill its dialog by the fields' labels, and confirm. Returns the fogctl line that it showed."""
+        self.button(name, within).click()
+        dialog = self.page.get_by_role("dialog")
+        for label, value in fields.items():
+            dialog.get_by_label(label).fill(value)
+        line = dialog.locator(".command").inner_text()
+        self.button(name, dialog).click()
+        expect(dialog.filter(has_not=self.page.get_by_role("alert"))).to_have_count(0)
+        assert dialog.get_by_role("alert").all_inner_texts() == []
+        return line
+
+    def sees_state(self, state):
+        expect(self.page.locator(".heading .badge")).to_have_text(state)
+
+    def plan(self, text):
+        self.open("submit")
+        self.page.get_by_label("YAML").fill(text)
+        self.button("Plan").click()
