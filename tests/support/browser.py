@@ -62,7 +62,7 @@ class Visitor:
         line = dialog.locator(".command").inner_text()
         self.button(name, dialog).click()
         expect(dialog.filter(has_not=self.page.get_by_role("alert"))).to_have_count(0)
-        assert dialog.get_by_role("alert").all_inner_texts() == []
+        assert not (errors := dialog.get_by_role("alert").all_inner_texts()), errors
         return line
 
     def sees_state(self, state):

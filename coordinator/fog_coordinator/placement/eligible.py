@@ -104,7 +104,7 @@ def task_of(job: Job, seat: Seat) -> TaskNeeds:
     where = msgspec.convert(section, Placing).of(seat.role, seat.role == job.rating) if section is not None else None
     if seat.roams:
         select = msgspec.convert(job.spec.get("nodes", {}), Nodes).select
-        where = Where(tier=[] if select.names else select.tier, site=select.site, names=select.names)
+        where = Where(tier=[] if select.names else select.tier, site=select.site, names=select.names, labels=select.labels or {})
     return TaskNeeds(seat.role, seat.bound, job.needs.get(seat.kind, 0), where, seat.task)
 
 

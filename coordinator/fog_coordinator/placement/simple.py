@@ -26,6 +26,7 @@ def matching(nodes: Nodes, fleet: Iterable[Node]) -> list[Node]:
         for node in fleet
         if (node.node in names if names else not select.tier or node.profile.tier in select.tier)
         and (not select.site or node.profile.site in select.site)
+        and (not select.labels or select.labels.items() <= node.labels.items())
     ]
 
 
@@ -47,6 +48,7 @@ def described(nodes: Nodes) -> str:
     parts = [f"named {', '.join(select.names)}"] if select.names else [f"of tier {' or '.join(select.tier)}"] if select.tier else []
     if select.site:
         parts.append(f"of site {' or '.join(select.site)}")
+    parts += [f"labelled {key}={value}" for key, value in (select.labels or {}).items()]
     return ", ".join(parts) or "of any kind"
 
 

@@ -198,6 +198,8 @@ def check_nodes(spec: dict[str, Any], places: dict[str, tuple[str, str]]) -> Non
     nodes = spec["nodes"]
     names, tiers, sites, count = nodes["select"]["names"], nodes["select"]["tier"], nodes["select"]["site"], nodes["count"]
     there = ", ".join(f"{name} ({tier}, {site})" for name, (tier, site) in places.items())
+    if nodes["select"].get("labels"):
+        raise ConfigError("nodes.select.labels: the demo's nodes start without labels; pass --set 'nodes.select={tier: [edge]}'")
     if unknown := sorted(set(names) - places.keys()):
         raise ConfigError(f"nodes.select.names: the demo has no {', '.join(unknown)}; it has {there}")
     fit = [name for name, (tier, site) in places.items() if (name in names if names else not tiers or tier in tiers) and (not sites or site in sites)]

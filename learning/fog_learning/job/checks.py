@@ -91,6 +91,8 @@ def check(job: JobFile) -> None:
         raise ConfigError("data.partition: nodes that own their data (data.local: true) have nothing to partition; remove the section")
     if job.nodes.select.names and job.nodes.count is not None and job.nodes.count > len(job.nodes.select.names):
         raise ConfigError(f"nodes.count: {job.nodes.count} nodes wanted, but nodes.select.names lists {len(job.nodes.select.names)}")
+    if job.nodes.select.names and job.nodes.select.labels:
+        raise ConfigError("nodes.select.labels: the nodes are named already; select them either by name or by label")
     if len(set(job.nodes.select.names)) != len(job.nodes.select.names):
         raise ConfigError("nodes.select.names: a node is listed twice")
     _check_public(job.data)

@@ -285,6 +285,8 @@ class Select(Struct, frozen=True, forbid_unknown_fields=True):
     """Selects only nodes at these sites. An empty list allows every site."""
     names: list[Id] = []
     """Selects exactly these nodes, and assigns the slots in this order. The job waits for any that are offline."""
+    labels: dict[Id, str] | UnsetType = UNSET
+    """Selects only nodes with all of these labels, as in `{line: "3"}`. They come from the agent's file or from `fogctl node set --label`."""
 
 
 class Nodes(Struct, frozen=True, forbid_unknown_fields=True):
