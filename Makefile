@@ -1,4 +1,4 @@
-# Targets: setup demo check test docs test-tutorials test-flower test-openvino test-models test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean.
+# Targets: setup demo check test docs test-ui test-tutorials test-flower test-openvino test-models test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean.
 # All work in a fresh clone. `make demo` installs only what the demo needs into .venv; `make setup` and the other targets add the rest.
 #
 #   make setup PYTHON=python3.12                 another interpreter (3.11 or newer)
@@ -37,7 +37,7 @@ TORCH ?=
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-tutorials test-flower test-openvino test-models test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean
+.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-ui test-tutorials test-flower test-openvino test-models test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean
 
 help:
 	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
@@ -45,6 +45,7 @@ help:
 	@echo "make check   format, lint, types, import rules, the docs, and the unit tests with a few seeds of each campaign; no broker"
 	@echo "make test    the same with more seeds, and the integration, compatibility, contract, broker and end-to-end tests"
 	@echo "make docs    regenerate the reference and the plots in docs, and build the site into build/site"
+	@echo "make test-ui  all tests of the web page in Chromium (apt install chromium), and of its HTTP API"
 	@echo "make test-tutorials  type the commands of the tutorials against the demo's fleet"
 	@echo "make test-flower  install Flower into build/flower, and run its clients as Learners"
 	@echo "make test-openvino  install ONNX Runtime's OpenVINO build into build/openvino, and serve through it"
@@ -100,6 +101,10 @@ pytest-check: $(READY)
 
 pytest-test: $(READY)
 	$(PYTEST) -n $(WORKERS) --tier test $(TESTS) $(ARGS)
+
+test-ui: $(READY)
+	@command -v chromium >/dev/null || { echo "make test-ui needs Chromium: apt install chromium" >&2; exit 2; }
+	$(BIN)/python -m pytest --tier chaos tests/integration/fogctl/web tests/e2e/test_web_page.py $(ARGS)
 
 test-tutorials: $(READY)
 	$(BIN)/python -m pytest --tier chaos tests/e2e/test_tutorials.py $(ARGS)

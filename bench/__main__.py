@@ -1,6 +1,6 @@
 """All figures, side by side in one run: a table here, bench/results/latest.json for machines.
 
-python -m bench [--rounds N] [--only rounds|sealing|fleet|workers|averaging|codecs|split|simulation|observability|movement|serving|cut|marl|learner|large|huge|privacy]
+python -m bench [--rounds N] [--only rounds|sealing|fleet|workers|averaging|codecs|split|simulation|observability|movement|serving|cut|marl|learner|large|huge|privacy|ui]
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from bench import compressing, learner, observability, sealing, sim_scale, teams, workers
+from bench import compressing, learner, observability, sealing, sim_scale, teams, web_page, workers
 from bench.large import figures as large
 from bench.movement import scale
 from bench.privacy import figures as privacy
@@ -50,6 +50,7 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
     **learner.BARS,
     **large.BARS,
     **privacy.BARS,
+    **web_page.BARS,
 }
 
 
@@ -76,9 +77,10 @@ def main() -> int:
             "large",
             "huge",
             "privacy",
+            "ui",
         ),
         default=None,
-        help="a part: round time, the same with TLS and sealing, bytes and memory, workers, the op, the codecs, split training, the simulator, the cost of metrics, planning of data movement, serving, serving with a cut, a team in one process, a Learner beside its plain script; only on request: models of 25 M and 100 M parameters, one of 600 M, secure aggregation and differential privacy",
+        help="a part: round time, the same with TLS and sealing, bytes and memory, workers, the op, the codecs, split training, the simulator, the cost of metrics, planning of data movement, serving, serving with a cut, a team in one process, a Learner beside its plain script; only on request: models of 25 M and 100 M parameters, one of 600 M, secure aggregation and differential privacy, the web page",
     )
     options = parser.parse_args()
     results: dict[str, Any] = {}
@@ -126,6 +128,8 @@ def main() -> int:
         results |= large.measure() if options.only == "large" else large.measure_huge()
     if options.only == "privacy":
         results |= privacy.measure()
+    if options.only == "ui":
+        results |= web_page.measure()
     about = {
         "machine": platform.machine(),
         "cores": os.cpu_count(),

@@ -15,7 +15,7 @@ from fog_common import config
 from fog_common.errors import ConfigError
 from fog_learning.core.job_checks.unused_keys import warnings_in
 from fog_learning.core.job_reader import job_in
-from fog_learning.job.sections import job_spec
+from fog_learning.job.sections import Nodes, job_spec
 from foglearn.bundled import bundled_files
 
 JobSource: TypeAlias = str | os.PathLike[str] | Mapping[str, Any]
@@ -89,3 +89,11 @@ def refuse_registered(spec: dict[str, Any]) -> None:
             f"model.registry: this command starts a new fleet, which has no {spec['model']['registry']}; "
             "`fogctl demo --stay` trains a model and leaves its fleet running for `fogctl submit`"
         )
+
+
+def without_labels(spec: dict[str, Any]) -> dict[str, Any]:
+    """The job for a command that starts a new fleet, whose nodes with data stand for the labelled ones."""
+    select = dict(spec.get("nodes", {}).get("select", {}))
+    if not select.pop("labels", None):
+        return spec
+    return {**spec, "nodes": {**spec["nodes"], "select": {**select, "tier": select.get("tier") or Nodes().select.tier}}}

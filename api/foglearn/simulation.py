@@ -33,7 +33,7 @@ from fog_sim.shape import load_shape, shape_for
 from fog_sim.world import Simulation
 from foglearn.following import checked_end, whole_status
 from foglearn.history import Progress, Record, Reporter, records
-from foglearn.jobfile import JobSource, checked_spec, refuse_registered
+from foglearn.jobfile import JobSource, checked_spec, refuse_registered, without_labels
 from foglearn.pretrained import with_base
 from foglearn.result import Result
 from foglearn.settings import settings
@@ -159,7 +159,7 @@ def run_simulation(
     on_start: called once the setting is checked. Errors as of `simulate`.
     """
     refuse_registered(setting.spec)
-    spec = with_base(with_local_weights(setting.spec))
+    spec = with_base(with_local_weights(without_labels(setting.spec)))
     began, job = time.perf_counter(), job_from(spec, "the job")
     places = load_shape(Path(setting.topology)) if setting.topology else shape_for(job, setting.nodes or job.nodes.count or NODES)
     check_fleet(job, {place.name: (place.tier, place.site) for place in places})

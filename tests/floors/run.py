@@ -23,7 +23,12 @@ VENV: Final = ROOT / "build" / "floors"
 TESTED: Final = ("torch", "pytest", "hypothesis")
 """Installed in the versions of constraints.txt."""
 EMBEDDED_BROKER: Final = "amqtt"
-TESTS: Final = ("tests/floors", "tests/unit/fogctl/test_help.py", "tests/unit/learning/data/table_reader")
+TESTS: Final = (
+    "tests/floors",
+    "tests/unit/fogctl/test_help.py",
+    "tests/unit/learning/data/table_reader",
+    "tests/integration/fogctl/web/test_access.py",
+)
 _REQUIREMENT: Final = re.compile(r"(?P<name>[\w.-]+)>=(?P<floor>[\d.]+)(,<[\d.]+)?(?P<marker>;.*)?")
 _EXCLUSION: Final = re.compile(r"[\w.-]+!=[\d.]+;.*")
 

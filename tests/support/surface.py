@@ -153,12 +153,14 @@ def routes() -> Iterator[str]:
     from fog_agent.http.config import HttpConfig
     from fog_agent.http.routes import ENDPOINTS, InferenceApp
     from fog_coordinator.shell import scrape as coordinator
+    from fogctl.web.operations import OPERATIONS, PREFIX
 
     with mock.patch.object(agent, "Pages") as of_agent, mock.patch.object(coordinator, "Pages") as of_coordinator:
         agent.serve(mock.Mock(), mock.Mock())
         coordinator.Scrapes(mock.Mock()).serve("127.0.0.1", 0)
     yield from (f"agent GET {path}" for path in of_agent.call_args.args[2])
     yield from (f"coordinator GET {path}" for path in of_coordinator.call_args.args[2])
+    yield from (f"ui {method} {PREFIX}{name}" for name, operation in OPERATIONS.items() for method in operation.methods)
     serving = InferenceApp(mock.Mock(), HttpConfig())
     for path in ENDPOINTS:  # the refusal of another method names those that the path takes
         send = mock.AsyncMock()

@@ -191,6 +191,8 @@ def serving(operator: Operator) -> None:
     operator.type("serve m --on tier=edge", deep=False)
     operator.type("infer m rows.csv", "rollout m", "device add cam-1 --site hall-1", "device list", "device revoke cam-1")
     operator.type("job nodes serve-m", deep=False)
+    operator.patch.setattr("fogctl.web.server.WebServer.wait", lambda server: None)
+    operator.type("ui --port 0")
 
 
 def certificates(operator: Operator) -> None:
@@ -220,7 +222,8 @@ def simulated(operator: Operator) -> None:
     from support.operated import Operated
 
     operator.patch.setattr("fog_sim.costs.torch_backend", _backend)
-    operator.type("sim fog.yaml --links sites")
+    operator.patch.setattr("fogctl.web.server.WebServer.wait", lambda server: None)
+    operator.type("sim fog.yaml --links sites --ui")
     Path("cell.yaml").write_text("cell: {scheduler: {blocks: 2}}\n")
     operator.type("sim digits.yaml --nodes 3 --links cell.yaml --set participation.grants=true --set participation.count=2")
     operator.type("sim digits.yaml --nodes 2 --seeds 2", deep=False)
@@ -233,7 +236,7 @@ def simulated(operator: Operator) -> None:
     fleet.check.side_effect = KeyboardInterrupt
     operator.patch.setattr("foglearn.fleet.unequal.UnequalFleet", lambda *_, **__: fleet)
     operator.patch.setattr("foglearn.result.described", lambda content, card: (content,))
-    operator.type("demo --job digits.yaml --unequal --stay --out demo")
+    operator.type("demo --job digits.yaml --unequal --stay --ui --out demo")
 
 
 def local(operator: Operator) -> None:
@@ -256,6 +259,8 @@ def local(operator: Operator) -> None:
         "fog-agent check": lambda: agent.main(["check", "--config", "agent.yaml", "--json"]),
         "fog-agent ledger": lambda: agent.main(["ledger", "--config", "budget.yaml", "--create", "gait", "--json"]),
         "fog-coordinator check": lambda: coordinator._run(["check", "--state-dir", "coordinator", "--json"]),
+        "fog-coordinator backup": lambda: coordinator._run(["backup", "fleet.tgz", "--state-dir", "coordinator", "--json"]),
+        "fog-coordinator restore": lambda: coordinator._run(["restore", "fleet.tgz", "--state-dir", "restored", "--state-only", "--json"]),
     }.items():
         operator.add(name, set(value_keys(operator.data(run, name))))
     with redirect_stdout(io.StringIO()) as out:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from math import fsum
@@ -44,10 +45,19 @@ def energy(job: Job) -> Energy:
 
 
 def by_node(core: Core, job: Job) -> dict[str, NodeUsage]:
-    tally = core.book[job.id].tally
+    tally, up = core.book[job.id].tally, Counter[str]()
+    for worker, meter in job.meters.items():
+        up[worker.rpartition("/")[0]] += meter.sent.up
     return {
-        node: NodeUsage(sent_bytes=int(min(sent, LARGEST)), received_bytes=int(min(tally.received(node), LARGEST)), joules=job.node_joules.get(node))
+        node: NodeUsage(
+            sent_bytes=int(min(sent, LARGEST)),
+            received_bytes=int(min(received, LARGEST)),
+            up_bytes=min(up[node], LARGEST),
+            down_bytes=int(min(received - (tally.of(node, "received_bytes/d2d") or 0) - (tally.of(node, "received_bytes/up") or 0), LARGEST)),
+            joules=job.node_joules.get(node),
+        )
         for node, sent in sorted(job.metering.by_node.items())
+        for received in [tally.received(node)]
     }
 
 

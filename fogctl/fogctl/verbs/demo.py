@@ -66,7 +66,7 @@ def register(app: typer.Typer) -> None:
         from fog_learning.core.job_reader import job_from
         from fog_learning.core.registry import method_of
         from fogctl.show.written import written_lines
-        from foglearn.jobfile import refuse_registered
+        from foglearn.jobfile import refuse_registered, without_labels
         from foglearn.result import check_folder, fetch
 
         if broker not in {"auto", "mosquitto", "embedded"}:
@@ -80,7 +80,7 @@ def register(app: typer.Typer) -> None:
         folder = Path(tempfile.mkdtemp(prefix="foglearn-demo-"))
         try:
             session.allow_methods()
-            spec = read_spec(job or (FOG if sites else DIGITS), name=name, sets=sets, seed=seed)
+            spec = without_labels(read_spec(job or (FOG if sites else DIGITS), name=name, sets=sets, seed=seed))
             refuse_registered(spec)
             count = agents or spec["nodes"]["count"] or 4
             with stoppable(), run_demo(session, folder, spec, count, broker, sites, details, unequal, allow_model or (), ui, write) as ran:
@@ -198,8 +198,6 @@ def check_nodes(spec: dict[str, Any], places: dict[str, tuple[str, str]]) -> Non
     nodes = spec["nodes"]
     names, tiers, sites, count = nodes["select"]["names"], nodes["select"]["tier"], nodes["select"]["site"], nodes["count"]
     there = ", ".join(f"{name} ({tier}, {site})" for name, (tier, site) in places.items())
-    if nodes["select"].get("labels"):
-        raise ConfigError("nodes.select.labels: the demo's nodes start without labels; pass --set 'nodes.select={tier: [edge]}'")
     if unknown := sorted(set(names) - places.keys()):
         raise ConfigError(f"nodes.select.names: the demo has no {', '.join(unknown)}; it has {there}")
     fit = [name for name, (tier, site) in places.items() if (name in names if names else not tiers or tier in tiers) and (not sites or site in sites)]

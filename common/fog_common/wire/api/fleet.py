@@ -129,7 +129,12 @@ class NodeUsage(Struct, frozen=True, kw_only=True):
 
     sent_bytes: int
     received_bytes: int
+    up_bytes: int
+    """Of those sent, on the plane `up`."""
+    down_bytes: int
+    """Of those received, on the planes `down` and `cast`."""
     joules: float | None
+    """With idle power and preparation."""
 
 
 class TreeReply(Struct, frozen=True, kw_only=True):

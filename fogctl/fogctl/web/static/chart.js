@@ -31,6 +31,7 @@ function Chart({ jobs, x, y, name, format, tick = format }) {
       stroke: colour(`series-${at % 6}`),
       fill: jobs.length === 1 ? colour("area") : null,
       width: 2,
+      dash: at % 2 ? [8, 5] : [], // equal curves would hide each other
       spanGaps: true,
       points: { show: (chart) => chart.data[0].length < 4 },
       value: legend(format),

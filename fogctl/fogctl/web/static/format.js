@@ -26,6 +26,7 @@ export const percent = known((ratio) => `${(100 * ratio).toFixed(0)} %`);
 export const measure = known((value, unit, factor = 1) => `${(value * factor).toFixed(1)} ${unit}`);
 export const moment = known((at) => new Date(at * 1000).toLocaleString("sv")); // Swedish dates are ISO dates
 export const day = (at) => moment(at).slice(0, 10);
+export const byName = new Intl.Collator("en", { numeric: true }).compare;
 export const count = (number, noun) => `${number} ${noun}${number === 1 ? "" : "s"}`;
 export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 export const title = (headline) => capital(headline.title.startsWith(headline.name) ? headline.name : headline.title);

@@ -56,13 +56,15 @@ export function Tree({ tree, awaited }) {
   const [opened, setOpened] = useState(new Map());
   const stateOf = (entry) => (entry.state === "online" && awaited.has(entry.node) ? "awaited" : entry.state);
   const { boxes, bands, width, height } = layOut(tree.nodes, opened, stateOf);
-  const traffic = ({ entry, parent }, key) => {
-    const nodes = new Set((entry.folded ?? [entry]).map((each) => each.node).filter((node) => node !== parent.entry.node));
-    return [...nodes].reduce((sum, node) => sum + (tree.usage[node]?.[key] ?? 0), 0);
+  // Nodes count bytes by plane and not by peer. Between sites, that is enough to leave out the traffic with neighbours.
+  const traffic = ({ entry, parent }, within, between) => {
+    const others = (entry.folded ?? [entry]).filter((each) => each.node !== parent.entry.node);
+    const keys = new Map(others.map((each) => [each.node, each.site === parent.entry.site ? within : between]));
+    return [...keys].reduce((sum, [node, key]) => sum + (tree.usage?.[node]?.[key] ?? 0), 0);
   };
   const edges = boxes
     .filter((box) => box.parent)
-    .map((box) => ({ ...box, sent: traffic(box, "sent_bytes"), received: traffic(box, "received_bytes") }));
+    .map((box) => ({ ...box, sent: traffic(box, "sent_bytes", "up_bytes"), received: traffic(box, "received_bytes", "down_bytes") }));
   const most = Math.max(1, ...edges.map((each) => each.sent + each.received));
 
   function edge({ entry, parent, x, y, sent, received }) {

@@ -16,7 +16,7 @@ export const joined = (parts) => parts.flatMap((part, at) => (at ? [", ", part] 
 export const meter = (ratio, text) => html`<span class="meter"><progress aria-hidden="true" value=${ratio || 0} />${text}</span>`;
 
 /** The coordinator's sentences quote commands in backticks. */
-export const sentence = (text) => text.split(/`(fog[^`]*)`/).map((part, at) => (at % 2 ? html`<code>${part}</code>` : part));
+export const sentence = (text) => text.split(/`([^`]+)`/).map((part, at) => (at % 2 ? html`<code>${part}</code>` : part));
 export const notice = (text, kind = "warn") => text && html`<p class="notice ${kind}" role=${kind === "bad" ? "alert" : null}>${sentence(text)}</p>`;
 export const empty = (text) => html`<p class="empty">${sentence(text)}</p>`;
 

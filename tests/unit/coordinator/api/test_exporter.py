@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from fog_common.identity.roles import Holder
 from fog_common.telemetry.exposition import render
 from fog_common.telemetry.metrics import BY_NAME, METRICS, SERVING, Samples
 from fog_common.wire import messages
@@ -18,6 +19,7 @@ from fog_coordinator.api.exporter import Exporter
 from fog_coordinator.api.status import LINGER_S
 from fog_coordinator.core import Core
 from fog_coordinator.state.rules import Rules
+from fog_coordinator.state.storage import Storage
 from fog_learning.core.method import ACCURACY, LOSS, Headline
 from fog_learning.core.registry import METHODS
 from support.reports import GAUGES, MeasuringNode, beat, profile
@@ -86,7 +88,7 @@ def test_every_metric_of_the_table_is_exported():
     assert samples["fog_job_headline"] == {("digits", "accuracy"): 0.03, ("digits", "loss"): 1 / 3, **added}
     assert {name for metric in METRICS for name in samples if name.startswith(metric.name)} == samples.keys()
     missing = [metric.name for metric in METRICS if not samples.get(metric.name) and not samples.get(f"{metric.name}_bucket")]
-    assert missing == [*PRIVACY, *(metric.name for metric in SERVING)]
+    assert missing == ["fog_certificate_end_timestamp_seconds", "fog_clock_lead_seconds", *PRIVACY, *(metric.name for metric in SERVING)]
     assert samples["fog_job_stragglers"] == {("digits",): 1.0}
     assert samples["fog_job_staleness_rounds"] == {("digits",): 1.0}  # as the root measured it
     assert samples["fog_job_codec_nodes"] == {("digits", "ternary 0.01", "time"): 2.0}
@@ -376,3 +378,16 @@ def test_counters_of_a_job_are_shown_as_the_journal_has_them():
     world.run(3.0)
     assert "fog_job_bytes_total" in counters(world.core)
     assert counters(world.core) == counters(Core("again", world.tables))
+
+
+def test_a_wrong_clock_an_overdue_certificate_and_a_failing_journal_show():
+    core = alone(nodes=2)
+    for name, lead_s, days in (("n0", 5.0, 200), ("n1", -400.0, 20)):
+        core.on_heartbeat(1000.0, replace(beat(name, 11.0), clock=1000.0 + lead_s))
+        core.registry.get(name).holder = Holder(name, "node", b"", 1, days * 86_400.0)
+    samples = collected(Exporter(core), 1000.0)
+    assert samples["fog_clock_lead_seconds"] == {("n1",): -400.0}
+    assert samples["fog_certificate_end_timestamp_seconds"] == {("n1",): 20 * 86_400.0}
+    assert samples["fog_coordinator_clock_timestamp_seconds"] == {(): 1000.0} and samples["fog_coordinator_storage_up"] == {(): 1.0}
+    core.storage = Storage("the disk is full", writable=False)
+    assert collected(Exporter(core), 1000.0)["fog_coordinator_storage_up"] == {(): 0.0}

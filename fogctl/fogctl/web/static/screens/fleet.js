@@ -1,11 +1,9 @@
 // Fleet: what waits and why, and the nodes by site.
 import { get, usePoll } from "../api.js";
-import { count, day, hasEnded, measure, nodeState, pairs, percent, size } from "../format.js";
+import { byName, count, day, hasEnded, measure, nodeState, pairs, percent, size } from "../format.js";
 import { html } from "../preact.js";
 import { Card, Heading, Table, badge, chips, jobLink, joined, meter, nodeLink, pending, sentence, tiles, tone, useFilter } from "../widgets.js";
 import { JOB_COLUMNS } from "./jobs.js";
-
-const byName = new Intl.Collator("en", { numeric: true }).compare;
 
 async function load() {
   const [top, list] = await Promise.all([get("top"), get("node.list")]);

@@ -2,12 +2,12 @@
 import { Action } from "../action.js";
 import { download, loadJob, post, useAnswer, usePoll } from "../api.js";
 import { Curves } from "../chart.js";
-import { count, duration, figure, hasEnded, joules, percent, short, size, title } from "../format.js";
+import { byName, count, duration, figure, hasEnded, joules, percent, short, size, title } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Tree } from "../tree.js";
 import { Card, Heading, Table, empty, meter, nodeLink, notice, pending, select, sentence, tiles, tone } from "../widgets.js";
 import { JobLog, WorkerLog, readsWorkerLogs } from "./logs.js";
-import { Serving } from "./serving.js";
+import { Serving, withRollout } from "./serving.js";
 
 function actions({ job, ...status }) {
   const verb = (name, about, more) => html`
@@ -36,7 +36,7 @@ function shares(status, usage) {
   const sources = new Map(status.sources.map((source) => [source.node, source]));
   const roles = new Map([...status.tasks.map((task) => task.node), ...Object.keys(usage)].map((node) => [node, new Set()]));
   status.tasks.forEach((task) => roles.get(task.node).add(task.role));
-  const rows = [...roles.keys()].map((node) => ({ ...slots.get(node), ...usage[node], node }));
+  const rows = [...roles.keys()].sort(byName).map((node) => ({ ...slots.get(node), ...usage[node], node }));
   const [headline] = status.headline;
   const columns = [
     ["Node", (row) => nodeLink(row.node)],
@@ -57,7 +57,7 @@ function Placed({ status }) {
   const awaited = new Set(status.waits.filter((wait) => !wait.minor).flatMap((wait) => wait.who));
   return html`
     <div class="beside">
-      <${Card} name="Tree" note="An edge shows all that the node on its right has sent (↑) and received (↓) for this job.">
+      <${Card} name="Tree" note="Between sites, an edge shows uplink (↑) and downlink (↓). Within one, all that the node sent and received.">
         ${poll.data?.nodes.length ? html`<${Tree} tree=${poll.data} awaited=${awaited} />` : pending(poll)}
       <//>
       <${Curves} jobs=${[status]} />
@@ -83,7 +83,9 @@ function training(status) {
   ];
   return html`
     ${tiles([
-      ...status.headline.slice(0, 3).map((each) => [title(each), figure(status.metrics[each.name], each.unit), each.title]),
+      ...status.headline
+        .slice(0, 3)
+        .map((each) => [title(each), figure(status.metrics[each.name], each.unit), each.title.slice(title(each).length).trim() || "latest"]),
       ["Round", `${status.round} of ${status.rounds}`, duration(status.wall_s)],
       ["Bytes", size(bytes.total), `${size(bytes.up)} up, ${size(bytes.d2d)} D2D`],
       ["Energy", joules(energy.value), energy.source && `for training, ${energy.source}`],
@@ -99,7 +101,7 @@ function training(status) {
 }
 
 export function Job({ name }) {
-  const poll = usePoll((previous) => loadJob(name, previous));
+  const poll = usePoll((previous) => loadJob(name, previous).then(withRollout));
   const [node, setNode] = useState("");
   const status = poll.data;
   if (!status) return html`<${Heading} name=${name} />${pending(poll)}`;

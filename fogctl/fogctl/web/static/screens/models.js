@@ -4,7 +4,7 @@ import { get, post, usePoll } from "../api.js";
 import { figure, items, moment, size } from "../format.js";
 import { html } from "../preact.js";
 import { Card, Heading, Table, badge, chips, jobLink, pending, useFilter } from "../widgets.js";
-import { Rollout } from "./serving.js";
+import { Rollout, withRollout } from "./serving.js";
 
 function serve(model) {
   const fields = {
@@ -34,13 +34,17 @@ function rollOut(model, jobs) {
       about="Canary nodes run real requests through both versions. If the gates pass, all nodes switch." />`;
 }
 
+async function load() {
+  const [{ versions }, { jobs }] = await Promise.all([get("model.list"), get("job.list", { active: true })]);
+  return { versions, serving: await Promise.all(jobs.filter((job) => job.serving).map(withRollout)) };
+}
+
 export function Models() {
-  const poll = usePoll(() => Promise.all([get("model.list"), get("job.list", { active: true })]));
+  const poll = usePoll(load);
   const [filter, matches] = useFilter("Name, tag or job");
   const heading = html`<${Heading} name="Models" about="Each finished job and each pushed file becomes a version." />`;
   if (!poll.data) return [heading, pending(poll)];
-  const [{ versions }, { jobs }] = poll.data;
-  const serving = jobs.filter((job) => job.serving);
+  const { versions, serving } = poll.data;
   function action({ model, format }) {
     const [name, number] = model.split(":");
     const own = serving.filter((job) => job.serving.model === name);
@@ -64,7 +68,7 @@ export function Models() {
   ];
   return html`
     ${heading}
-    ${serving.map(({ job }) => html`<${Rollout} key=${job} job=${job} name=${job}><a href="#/jobs/${job}">See its nodes, or try it with a file</a><//>`)}
+    ${serving.map(({ job, rollout }) => html`<${Rollout} key=${job} rollout=${rollout} name=${job}><a href="#/jobs/${job}">See its nodes, or try it with a file</a><//>`)}
     <${Card} name="Versions" tools=${filter}>
       <${Table} rows=${versions.filter((row) => matches(row.model, row.tags, row.job))} id=${(row) => row.model} columns=${columns}
         none=${versions.length ? "No version matches the filter." : "The registry is empty. Finish a job, or add a file with `fogctl model push`."} />

@@ -1,17 +1,19 @@
 // A serving job: its nodes, its rollout with the gates, and a trial with a file.
 import { Action } from "../action.js";
-import { post, upload, useAnswer } from "../api.js";
+import { get, post, upload } from "../api.js";
 import { commandLine, count, figure, hasEnded, short } from "../format.js";
 import { html, useState } from "../preact.js";
-import { Card, Table, badge, meter, nodeLink, notice, pending, select, sentence, tiles } from "../widgets.js";
+import { Card, Table, badge, empty, meter, nodeLink, notice, pending, select, sentence, tiles } from "../widgets.js";
 
 const MOST_BYTES = 32 * 2 ** 20;
 
-export function Rollout({ job, name = "Rollout", children }) {
-  const poll = useAnswer("rollout.status", { job });
-  const rollout = poll.data;
-  if (!rollout) return html`<${Card} name=${name}>${pending(poll)}<//>`;
-  const { phase, model } = rollout;
+/** A job with its `rollout`, once it has begun to serve. */
+export const withRollout = async (job) =>
+  job.serving && job.started_at != null && !hasEnded(job) ? { ...job, rollout: await get("rollout.status", { job: job.job }) } : job;
+
+export function Rollout({ rollout, name = "Rollout", children }) {
+  if (!rollout) return html`<${Card} name=${name}>${empty("The job does not serve yet.")}<//>`;
+  const { job, phase, model } = rollout;
   const steer = (text, action, about) => html`
     <${Action} name=${text} subject="${model}:${rollout.new}" about=${about} command=${() => ["rollout", "--job", job, `--${action}`]}
       run=${() => post("rollout.steer", { job, action })} />`;
@@ -114,7 +116,7 @@ export function Serving({ status }) {
       html`
       <div class="beside">
         <${Trial} model=${serving.model} nodes=${answering} />
-        <${Rollout} job=${status.job}><a href="#/models">Roll out another version</a><//>
+        <${Rollout} rollout=${status.rollout}><a href="#/models">Roll out another version</a><//>
       </div>`
     }
     <${Card} name="Nodes"><${Table} rows=${serving.nodes} id=${(node) => node.node} columns=${columns} none="No node serves this job." /><//>`;

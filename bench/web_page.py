@@ -1,0 +1,96 @@
+"""The web page in Chromium, on a live coordinator with 1 000 stand-in agents that run one job of more than 5 000 rounds."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from contextlib import closing
+from statistics import median
+from typing import Any, Final
+
+import psutil
+
+from bench.scale.agents import JOB, job_file
+from bench.scale.live import PATIENCE_S, LiveFleet, live_fleet
+from fog_common.errors import ConfigError
+from fog_common.wire.api.verbs import Body, Question, ReadJob, SubmitJob
+from fogctl.web.app import POLL_S, STATIC
+from fogctl.web.gateway import ClientPool
+from fogctl.web.operations import About
+from fogctl.web.server import WebServer
+
+NODES: Final = 1000
+ROUNDS: Final = 5000
+LOADS: Final = 5
+WATCH_S: Final = 30.0
+BARS: Final = {
+    "ui_fleet_s": ("at most", 2.0, "from opening the page until 1 000 nodes are drawn, slowest of 5"),
+    "ui_job_s": ("at most", 2.0, "the same for tree and curves of a job with 1 000 nodes and 5 000 rounds"),
+    "ui_assets_kb": ("at most", 200.0, "all files of the page, uncompressed"),
+    "ui_tabs_ratio": ("at most", 1.0, "requests to the coordinator with ten tabs on that job / with one"),
+}
+FLEET_DRAWN: Final = f"() => document.querySelectorAll('.squares a').length > {NODES}"
+JOB_DRAWN: Final = f"() => document.querySelector('.tree a') && document.querySelector('figure div')?.ariaLabel?.match(/[0-9]+/)[0] >= {ROUNDS}"
+
+
+class CountingPool(ClientPool):
+    def __init__(self, live: LiveFleet) -> None:
+        super().__init__(live.fleet.client)
+        self.asked_at: list[float] = []
+
+    def ask(self, question: Question[Body]) -> Body:
+        self.asked_at.append(time.monotonic())
+        return super().ask(question)
+
+
+def measure() -> dict[str, Any]:
+    from playwright.sync_api import sync_playwright
+
+    if (chromium := shutil.which("chromium")) is None:
+        raise ConfigError("this benchmark needs Chromium: apt install chromium")
+    with live_fleet(NODES) as live, closing(CountingPool(live)) as pool, WebServer(pool, About("main", "operator")) as server:
+        live.seconds_until(live.all_online)
+        for agent in live.swarm.agents:
+            agent.head_start = ROUNDS
+        pool.ask(SubmitJob(job_file("fedavg", train={"rounds": 2 * ROUNDS})))
+        live.seconds_until(lambda: bool(pool.ask(ReadJob(JOB, ROUNDS - 1)).history))
+        with sync_playwright() as playwright:
+            browser = playwright.chromium.launch(executable_path=chromium, args=["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"])
+            context = browser.new_context(viewport={"width": 1440, "height": 900})
+            context.add_init_script(f"sessionStorage.token = '{server.access.token}'")
+
+            def drawn_s(path: str, condition: str) -> float:
+                """Open a tab, and leave it open."""
+                page = context.new_page()
+                page.goto(f"{server.url}/#/{path}")
+                page.wait_for_function(condition, timeout=1000 * PATIENCE_S)
+                return float(page.evaluate("new Promise(done => requestAnimationFrame(() => setTimeout(() => done(performance.now()))))")) / 1000
+
+            def loads(path: str, condition: str, *command: str) -> dict[str, float]:
+                times = []
+                for _ in range(LOADS):
+                    time.sleep(POLL_S)  # no answer is left to share
+                    times.append(drawn_s(path, condition))
+                    context.pages[-1].close()
+                return {"value": max(times), "median": median(times), "fogctl_s": live.fogctl_s(*command)}
+
+            results = {
+                "ui_fleet_s": loads("", FLEET_DRAWN, "node", "list"),
+                "ui_job_s": loads(f"jobs/{JOB}", JOB_DRAWN, "job", "status", JOB, "--json"),
+            }
+            costs: dict[str, float] = {}
+            for tabs in (0, 1, 10):
+                while len(context.pages) < tabs:
+                    drawn_s(f"jobs/{JOB}", JOB_DRAWN)
+                costs[f"requests_{tabs}"], costs[f"cpu_s_{tabs}"] = _cost(live, pool)
+    results["ui_assets_kb"] = {"value": sum(path.stat().st_size for path in STATIC.rglob("*.*")) / 1000}
+    return results | {"ui_tabs_ratio": {"value": costs["requests_10"] / costs["requests_1"], **costs}}
+
+
+def _cost(live: LiveFleet, pool: CountingPool) -> tuple[int, float]:
+    """(requests, CPU seconds of the coordinator) over a whole number of the server's periods."""
+    process, began = psutil.Process(live.fleet.processes["coordinator"].pid), (time.monotonic() // POLL_S + 3) * POLL_S
+    time.sleep(began - time.monotonic())
+    cpu_s = sum(process.cpu_times()[:2])
+    time.sleep(WATCH_S)
+    return sum(began <= at < began + WATCH_S for at in pool.asked_at), sum(process.cpu_times()[:2]) - cpu_s

@@ -1,0 +1,295 @@
+"""The web page in Chromium, on a sealed fleet that really trains. `make test` runs the first test, and `make test-ui` all."""
+
+import json
+import re
+import shlex
+import subprocess
+import sys
+import zipfile
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import expect
+
+import foglearn
+from e2e.conftest import SecureFleet
+from fogctl.show.output import number, size
+from foglearn.fleet.broker import find_mosquitto
+from support.broker import needs
+from support.browser import CHROMIUM, Visitor, chromium
+from support.cli import JOB, data_of
+
+FOGCTL = str(Path(sys.executable).with_name("fogctl"))
+MARKUP = "<img src=x onerror=alert(1)>"
+slow = pytest.mark.slow
+
+
+def job(name, rounds=3, lr=0.1):
+    return (
+        f"name: {name}\nmethod: {{name: fedavg}}\nmodel: {{name: mlp, hidden: [8]}}\ndata: {{name: parts}}\ntrain: {{rounds: {rounds}, lr: {lr}}}\n"
+    )
+
+
+@contextmanager
+def started(*words):
+    """The data of a command that prints it and keeps running."""
+    with subprocess.Popen([FOGCTL, *map(str, words), "--json"], stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield data_of(process.stdout.readline())
+        finally:
+            process.terminate()
+    assert process.returncode == 0
+
+
+@pytest.fixture(scope="module")
+def browser():
+    needs("chromium", CHROMIUM)
+    with chromium() as browser:
+        yield browser
+
+
+@pytest.fixture(scope="module")
+def fleet(browser, tmp_path_factory):
+    needs("mosquitto", find_mosquitto())
+    folder = tmp_path_factory.mktemp("web")
+    (folder / "parts.csv").write_text("a,b,label\n" + "".join(f"{k % 2 + k / 999},{k % 7},{'good' if k % 2 else MARKUP}\n" for k in range(200)))
+    with SecureFleet(folder, 2, agent_options={"datasets": {"parts": str(folder / "parts.csv")}}) as fleet:
+        with fleet.client(120.0) as client:
+            fleet.wait_for_nodes(client, 3, 240.0)
+        fleet.config = ("--config", str(fleet.lan / "fogctl-operator.yaml"))
+        yield fleet
+
+
+@pytest.fixture(scope="module")
+def fogctl(fleet):
+    return lambda *words: data_of(subprocess.run([FOGCTL, *words, *fleet.config, "--json"], capture_output=True, text=True, check=False).stdout)
+
+
+@pytest.fixture
+def visitor(browser, fleet):
+    with started("ui", "--write", "--port", 0, *fleet.config) as server:
+        visitor = Visitor(browser, server["ui_link"])
+        yield visitor
+        visitor.context.close()
+    assert visitor.faults == []
+
+
+@pytest.fixture(scope="module")
+def trained(fleet, fogctl):
+    """The jobs parts and parts-2 have made parts:1 and parts:2, and serve-parts serves the first."""
+    for lr in (0.1, 0.2):
+        (file := fleet.folder / "job.yaml").write_text(job("parts", lr=lr))
+        fogctl("submit", str(file), "--wait")
+    fogctl("serve", "parts:1")
+
+
+def test_submit_watch_pause_resume_and_fetch(visitor, fogctl, tmp_path):
+    page = visitor.page
+    expect(visitor.tile("Nodes online")).to_have_text("3 of 3")
+    assert "code" not in page.url and not visitor.context.cookies()
+    visitor.plan(job(MARKUP))
+    expect(page.get_by_role("alert")).to_contain_text(re.compile(f"Line 1: name.*{re.escape(MARKUP)}"))
+    expect(visitor.button("Submit")).to_be_disabled()
+    visitor.plan(job("long", 100_000))
+    expect(visitor.row("Plan", "server")).to_contain_text("cloud-1")
+    visitor.act("Submit")
+    curve = page.get_by_role("img", name="Bytes so far")
+    expect(curve).to_be_visible()
+    assert visitor.act("Pause") == "fogctl job pause long"
+    visitor.sees_state("paused")
+    drawn = curve.get_attribute("aria-label")
+    visitor.act("Resume")
+    visitor.sees_state("running")
+    expect(curve).not_to_have_attribute("aria-label", drawn)
+    visitor.act("Stop")
+    visitor.sees_state("finished")
+
+    status, usage = fogctl("job", "status", "long"), fogctl("topology", "long")["usage"]["agent-1"]
+    expect(visitor.tile("Accuracy")).to_have_text(number(status["metrics"]["accuracy"]))
+    expect(visitor.tile("Round")).to_have_text(f"{status['round']} of 100000")
+    expect(visitor.tile("Bytes")).to_have_text(size(status["bytes"]["total"]))
+    expect(visitor.tile("Energy")).to_have_text(f"{status['energy_j']['value']:.1f} J")
+    expect(page.locator(".status")).to_have_text(status["line"])
+    expect(curve).to_have_attribute("aria-label", f"Bytes so far over {len(status['history'])} rounds")
+    expect(visitor.card("Tree")).to_contain_text(f"↑ {size(usage['up_bytes'])}")
+    with page.expect_download() as download:
+        visitor.act("Download")
+    with zipfile.ZipFile(download.value.path()) as archive:
+        archive.extractall(tmp_path)
+    assert json.loads((tmp_path / "long.json").read_text())["digest"] == status["digest"]
+    assert foglearn.load(tmp_path / "long.safetensors").classes == (MARKUP, "good")
+
+
+@slow
+def test_label_serve_try_roll_out_and_drain(visitor, fleet, fogctl):
+    for lr in (0.1, 0.2):
+        visitor.plan(job("gate", lr=lr))
+        visitor.act("Submit")
+        visitor.sees_state("finished")
+    visitor.open("nodes/agent-2")
+    visitor.act("Label", Labels="line=3")
+    visitor.open("models")
+    assert (
+        visitor.act("Serve", visitor.row("Versions", "gate:1"), Nodes="label.line=3") == "fogctl serve gate:1 --on label.line=3 --precision float32"
+    )
+    expect(visitor.tile("Answering")).to_have_text("1 node")
+    visitor.page.get_by_label("An image").set_input_files(file := str(fleet.folder / "parts.csv"))
+    expect(visitor.card("Try it")).to_contain_text(f"gate:1 on agent-2; accuracy {number(fogctl('infer', 'gate', file)['accuracy'])}")
+    visitor.open("models")
+    visitor.act("Roll out", visitor.row("Versions", "gate:2"))
+    card = visitor.card("serve-gate")
+    expect(card).to_contain_text("0 of 200 shadowed")
+    fogctl("infer", "gate", file)
+    expect(visitor.row("serve-gate", "agreement")).to_be_visible()
+    visitor.act("Promote", card)
+    expect(card.locator("header .badge")).to_have_text("done")
+    assert fogctl("rollout", "gate")["answering"] == {"2": 1}
+    visitor.act("Roll back", card)
+    expect(card.locator("header .badge")).to_have_text("rolled back")
+    visitor.open("nodes/agent-2")
+    visitor.act("Drain")
+    visitor.sees_state("draining")
+    assert fogctl("node", "show", "agent-2")["draining"]
+    visitor.act("Undrain")
+    visitor.open("audit")
+    expect(visitor.row("Requests", "node.drain")).to_have_count(2)
+    fogctl("job", "stop", "serve-gate")
+
+
+@slow
+def test_jobs_are_compared(visitor, trained, fogctl):
+    visitor.open("jobs")
+    for name in ("parts", "parts-2"):
+        visitor.page.get_by_label(f"Compare {name}", exact=True).check()
+    visitor.button("Compare").click()
+    expect(visitor.row("Settings that differ", "train.lr").get_by_role("cell")).to_have_text(["train.lr", "0.1", "0.2"])
+    expect(visitor.row("Results", "parts-2")).to_contain_text(number(fogctl("job", "status", "parts-2")["metrics"]["loss"]))
+    visitor.page.get_by_label("Horizontal axis").select_option("bytes")
+    expect(visitor.page.get_by_role("img", name="Accuracy over 3 and 3 rounds")).to_be_visible()
+
+
+@slow
+def test_markup_stays_text(visitor, fleet, trained):
+    def shows(card):
+        expect(visitor.card(card)).to_contain_text(MARKUP)
+        assert visitor.page.locator("main img").count() == 0
+
+    visitor.open("nodes/agent-1")
+    assert shlex.split(visitor.act("Label", Labels=f"note={MARKUP}'$x"))[-1] == f"note={MARKUP}'$x"
+    shows("Profile")
+    shows("Data sets")
+    visitor.open("")
+    shows("Nodes")
+    with fleet.client() as client, pytest.raises(foglearn.ConfigError):
+        client.request("job.submit", spec={"name": MARKUP})
+    visitor.open("audit")
+    expect(visitor.row("Requests", MARKUP)).to_contain_text("job.submit")
+    shows("Requests")
+    with (fleet.folder / "agent-1/logs/parts.log").open("a") as log:
+        log.write(MARKUP + "\n")
+    visitor.open("jobs/parts")
+    visitor.page.get_by_label("Whose log").select_option("agent-1")
+    shows("Log")
+    shows("Classes")
+    visitor.open("jobs/serve-parts")
+    visitor.page.get_by_label("An image").set_input_files(fleet.folder / "parts.csv")
+    shows("Try it")
+
+
+@slow
+def test_the_keyboard_alone_submits_and_polls_keep_the_focus(visitor):
+    page = visitor.page
+
+    def tab_to(target):
+        expect(target).to_be_enabled()
+        for _ in range(40):
+            page.keyboard.press("Tab")
+            if target.evaluate("element => element === document.activeElement"):
+                return
+        pytest.fail(f"Tab does not reach {target}")
+
+    tab_to(page.get_by_role("link", name="Submit"))
+    page.keyboard.press("Enter")
+    tab_to(page.get_by_label("YAML"))
+    page.keyboard.press("Control+A")
+    page.keyboard.type(job("typed", 100_000))
+    for target in (visitor.button("Plan"), visitor.button("Submit"), visitor.button("Submit", page.get_by_role("dialog"))):
+        tab_to(target)
+        page.keyboard.press("Enter")
+    tab_to(cancel := visitor.button("Cancel"))
+    expect(visitor.tile("Round")).not_to_have_text(visitor.tile("Round").inner_text())
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("dialog")).to_be_visible()
+    page.keyboard.press("Escape")
+    expect(page.locator("dialog")).to_have_count(0)
+    expect(cancel).to_be_focused()
+    visitor.act("Cancel")
+    visitor.sees_state("cancelled")
+
+
+@slow
+def test_every_screen_fits_a_phone(visitor, trained):
+    page = visitor.page
+    page.set_viewport_size({"width": 390, "height": 800})
+    page.emulate_media(color_scheme="dark")
+    expect(page.locator("html")).to_have_attribute("data-theme", "dark")
+    beyond = "all => all.filter(each => !each.closest('.scroll') && each.getBoundingClientRect().right > 390).map(each => each.outerHTML)"
+    for path in ("", "jobs", "jobs/parts", "jobs/serve-parts", "compare/parts,parts-2", "models", "submit", "audit", "nodes/agent-1"):
+        visitor.open(path)
+        assert page.locator("body *").evaluate_all(beyond) == [], path
+    visitor.button("Label").click()
+    expect(page.get_by_role("dialog")).to_be_in_viewport(ratio=1)
+
+
+@slow
+def test_a_read_only_page_shows_the_command_and_only_its_own_tabs_get_in(browser, fleet):
+    with started("ui", "--port", 0, *fleet.config) as server:
+        visitor, stranger = Visitor(browser, server["ui_link"]), Visitor(browser, server["ui_link"])
+        expect(stranger.page.get_by_role("alert")).to_contain_text("used already")
+        assert "agent-1" not in stranger.page.content()
+        visitor.page = visitor.context.new_page()
+        visitor.open("nodes/agent-1")
+        visitor.button("Drain").click()
+        dialog = visitor.page.get_by_role("dialog")
+        expect(dialog).to_contain_text("fogctl node drain agent-1")
+        expect(visitor.button("Drain", dialog)).to_be_disabled()
+        stranger.page.get_by_label("Token").fill(visitor.page.evaluate("sessionStorage.token"))
+        stranger.button("Sign in").click()
+        expect(stranger.tile("Nodes online")).to_have_text("3 of 3")
+        for each in (visitor, stranger):
+            each.context.close()
+    assert visitor.faults == []
+
+
+@slow
+def test_the_page_shows_the_age_of_its_figures_until_a_killed_coordinator_is_back(visitor, fleet, fogctl):
+    page = visitor.page
+    expect(visitor.tile("Nodes online")).to_have_text("3 of 3")
+    fleet.kill("coordinator")
+    expect(page.locator(".banner")).to_have_text(re.compile(r"These figures are \d+ s old. The coordinator does not answer"))
+    expect(page.locator("main.stale")).to_contain_text("agent-1")
+    fleet.start_coordinator()
+    expect(page.locator(".banner")).to_have_count(0)
+    fogctl("node", "set", "cloud-1", "--label", "back=yes")
+    expect(visitor.row("Nodes", "cloud-1")).to_contain_text("back=yes")
+    visitor.faults[:] = [fault for fault in visitor.faults if "status of 503" not in fault]  # Chromium logs every such response
+
+
+@slow
+@pytest.mark.parametrize("words", [("sim", "--nodes", 20), ("demo", "--agents", 2, "--job")], ids=lambda words: words[0])
+def test_a_simulation_and_the_demo_open_the_page(browser, tmp_path, words):
+    (file := tmp_path / "job.yaml").write_text(JOB + "train: {rounds: 2}\n")
+    with started(*words, file, "--ui") as run:
+        visitor = Visitor(browser, run["ui_link"])
+        for path in ("", "models", "audit", "nodes/cloud-1", "jobs/digits"):
+            visitor.open(path)
+        expect(visitor.tile("Accuracy")).to_have_text(number(run["accuracy"]))
+        if run["nodes"] == 20:
+            visitor.card("Tree").get_by_text("8 more nodes", exact=True).click()
+        expect(visitor.card("Tree").locator("a")).to_have_count(run["nodes"] + 1)
+        with visitor.page.expect_download() as download:
+            visitor.act("Download")
+        assert zipfile.is_zipfile(download.value.path())
+        visitor.context.close()
+    assert visitor.faults == []

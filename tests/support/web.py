@@ -1,0 +1,46 @@
+"""The server of `fogctl ui` on a simulated fleet, and a plain HTTP client for it."""
+
+import http.client
+import json
+from contextlib import closing, contextmanager
+
+from fogctl.web.gateway import ClientPool
+from fogctl.web.operations import PREFIX, About
+from fogctl.web.server import WebServer
+from support.operated import spec
+from support.serving import ServingWorld
+from support.terminal import SimClient
+
+
+class Api:
+    def __init__(self, server, world=None):
+        self.server, self.world = server, world
+
+    def send(self, method, path, body=None, **headers):
+        """(status, JSON or bytes). A header of None is left out."""
+        headers = {"Authorization": f"Bearer {self.server.access.token}"} | {name.replace("_", "-"): value for name, value in headers.items()}
+        with closing(http.client.HTTPConnection("127.0.0.1", self.server.port, timeout=120)) as connection:
+            content = json.dumps(body) if isinstance(body, dict) else body
+            connection.request(method, path if path[0] == "/" else PREFIX + path, content, {k: v for k, v in headers.items() if v is not None})
+            response = connection.getresponse()
+            self.headers, raw = response.headers, response.read()
+        return response.status, json.loads(raw) if self.headers["content-type"] == "application/json" else raw
+
+    def data(self, name, body=None, **headers):
+        status, answer = self.send("POST", name, body, **headers)
+        assert status == 200, answer
+        return answer["data"]
+
+
+def busy_world():
+    """The job `a` has finished, and `s` serves `m:1`."""
+    world = ServingWorld()
+    world.submit(spec())
+    world.finished()
+    return world.serve()
+
+
+@contextmanager
+def serving(world, write=True):
+    with WebServer(ClientPool(lambda: SimClient(world)), About("main", "operator", write)) as server:
+        yield Api(server, world)
