@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import shutil
+import subprocess
+import sys
 import time
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
@@ -48,10 +53,15 @@ def measure() -> dict[str, Any]:
 
     if (chromium := shutil.which("chromium")) is None:
         raise ConfigError("this benchmark needs Chromium: apt install chromium")
-    with live_fleet(NODES) as live, closing(CountingPool(live)) as pool, WebServer(pool, About("main", "operator")) as server:
+    with (
+        live_fleet(NODES) as live,
+        closing(CountingPool(live)) as pool,
+        WebServer(pool, About("main", "operator")) as server,
+        _command(live, server.access.token) as own_url,
+    ):
         live.seconds_until(live.all_online)
         for agent in live.swarm.agents:
-            agent.head_start = ROUNDS
+            agent.head_start, agent.counted = ROUNDS, b"\xfe".ljust(NODES // 8, b"\xff")  # one straggler
         pool.ask(SubmitJob(job_file("fedavg", train={"rounds": 2 * ROUNDS})))
         live.seconds_until(lambda: bool(pool.ask(ReadJob(JOB, ROUNDS - 1)).history))
         with sync_playwright() as playwright:
@@ -59,10 +69,10 @@ def measure() -> dict[str, Any]:
             context = browser.new_context(viewport={"width": 1440, "height": 900})
             context.add_init_script(f"sessionStorage.token = '{server.access.token}'")
 
-            def drawn_s(path: str, condition: str) -> float:
+            def drawn_s(path: str, condition: str, url: str = own_url) -> float:
                 """Open a tab, and leave it open."""
                 page = context.new_page()
-                page.goto(f"{server.url}/#/{path}")
+                page.goto(f"{url}/#/{path}")
                 page.wait_for_function(condition, timeout=1000 * PATIENCE_S)
                 return float(page.evaluate("new Promise(done => requestAnimationFrame(() => setTimeout(() => done(performance.now()))))")) / 1000
 
@@ -81,10 +91,23 @@ def measure() -> dict[str, Any]:
             costs: dict[str, float] = {}
             for tabs in (0, 1, 10):
                 while len(context.pages) < tabs:
-                    drawn_s(f"jobs/{JOB}", JOB_DRAWN)
+                    drawn_s(f"jobs/{JOB}", JOB_DRAWN, server.url)
                 costs[f"requests_{tabs}"], costs[f"cpu_s_{tabs}"] = _cost(live, pool)
     results["ui_assets_kb"] = {"value": sum(path.stat().st_size for path in STATIC.rglob("*.*")) / 1000}
     return results | {"ui_tabs_ratio": {"value": costs["requests_10"] / costs["requests_1"], **costs}}
+
+
+@contextmanager
+def _command(live: LiveFleet, token: str) -> Iterator[str]:
+    """The URL of a real `fogctl ui`, for the timings. The server that counts requests shares its interpreter with all stand-in agents."""
+    (file := live.fleet.folder / "token").write_text(token)
+    options = ["--port=0", f"--token-file={file}", f"--broker=127.0.0.1:{live.fleet.broker_config.port}", f"--timeout={PATIENCE_S}", "--json"]
+    with subprocess.Popen([Path(sys.executable).with_name("fogctl"), "ui", *options], stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout is not None
+            yield json.loads(process.stdout.readline())["data"]["url"]
+        finally:
+            process.terminate()
 
 
 def _cost(live: LiveFleet, pool: CountingPool) -> tuple[int, float]:

@@ -51,6 +51,8 @@ class StandInAgent:
         self.core = AgentCore(node, f"{node}-{now:.0f}", profile, seed=number, now=now)
         self.exchange = AgentExchange(FLEET, self.core)
         self.heartbeats = 0
+        self.counted = b""
+        """As RoundRecord.slots."""
         self.head_start = 0
         """Rounds that count as closed when its worker starts."""
         self.training = False
@@ -92,7 +94,10 @@ class StandInAgent:
         age = now - self._started
         closed, sent = self.head_start + int(age / ROUND_S), int(1000 * age)
         reported = min(closed, desired.history_seen + 500)
-        history = tuple(RoundRecord(number, number * ROUND_S, 1, 1, {"accuracy": 0.5}) for number in range(desired.history_seen + 1, reported + 1))
+        history = tuple(
+            RoundRecord(number, number * ROUND_S, 1, 1, {"accuracy": 0.5}, slots=self.counted)
+            for number in range(desired.history_seen + 1, reported + 1)
+        )
         tasks = tuple(
             TaskState(task, since, (closed,), closed + 1, Waiting("the next round"), age, history if task == desired.placement.root else ())
             for task, since in self._tasks.items()

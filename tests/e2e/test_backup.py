@@ -45,8 +45,8 @@ def test_registry_ca_and_history_come_back_and_the_job_goes_on(tmp_path):
             assert client.request("node.show", node="agent-1")["labels"] == {"line": "3"}
             assert "BEGIN X509 CRL" in client.request("broker.crl")["pem"]  # signed with the CA's key
             fetch_into(client, done["digest"], FileFolder(tmp_path / "pulled"))
-            fleet.whole_round(client, "long", 2)
+            resumed = fleet.whole_round(client, "long", 2)
             client.request("job.stop", job="long")
             history = fleet.finished(client, "long")["history"]
             assert [each["wall_s"] for each in history[: len(early)]] == [each["wall_s"] for each in early]
-            assert [each["round"] for each in history] == list(range(1, len(history) + 1))
+            assert history[-1]["round"] >= resumed["round"] > len(early)

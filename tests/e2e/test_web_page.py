@@ -79,7 +79,7 @@ def visitor(browser, fleet):
 def trained(fleet, fogctl):
     """The jobs parts and parts-2 have made parts:1 and parts:2, and serve-parts serves the first."""
     for lr in (0.1, 0.2):
-        (file := fleet.folder / "job.yaml").write_text(job("parts", lr=lr))
+        (file := fleet.folder / "job.yaml").write_text(job("parts", lr=lr) + "evaluation: {metrics: [accuracy, macro_f1, loss]}")
         fogctl("submit", str(file), "--wait")
     fogctl("serve", "parts:1")
 

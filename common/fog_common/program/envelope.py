@@ -15,7 +15,11 @@ SCHEMA_VERSION: Final = 1
 
 
 def ok(data: Any) -> str:
-    return json.dumps({"schema_version": SCHEMA_VERSION, "status": "ok", "data": finite(data)}, default=str)
+    return json.dumps(wrapped(finite(data)), default=str)
+
+
+def wrapped(data: Any) -> dict[str, Any]:
+    return {"schema_version": SCHEMA_VERSION, "status": "ok", "data": data}
 
 
 def failed(error: BaseException, exit_code: int) -> str:

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import accumulate, islice
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.slots import Slots
 from fog_common.wire.api.classes import ClassMetrics, ClassShown
 from fog_common.wire.api.jobs import ByteParts, Figure, JobStatus, JobSummary, RoundShown, SentBytes, TaskShown, WaitShown
 from fog_common.wire.api.plans import StepBytes
 from fog_common.wire.api.states import ENDED, FAILED, PAUSED, PLACED, QUEUED, RUNNING, WAITING
-from fog_common.wire.messages import WorkerState
+from fog_common.wire.messages import RoundRecord, WorkerState
 from fog_common.wire.planes import SAVED, SENT_AS
 from fog_coordinator.accounts import budgets
 from fog_coordinator.accounts.idle import idle_lines
@@ -296,21 +295,30 @@ def _page(rounds: list[ClosedRound]) -> list[ClosedRound]:
     return first[: bisect_right(list(accumulate(len(item.record.order) for item in first)), MAX_ORDER)]
 
 
-def _round(item: ClosedRound, sums: RoundSums, figures: tuple[Figure, ...], slots: Mapping[int, str]) -> RoundShown:
-    """slots: of the whole job, with their nodes."""
+def _round(item: ClosedRound, sums: RoundSums, figures: tuple[Figure, ...], slots: dict[int, str]) -> RoundShown:
+    """slots: of the whole job, in order, with their nodes."""
     record = item.record
-    absent = (slot for slot in slots if record.slots and not Slots.in_bits(slot, record.slots) and not Slots.in_bits(slot, record.unchosen))
     return RoundShown(
         round=record.round,
         wall_s=record.closed_at,
         updates=record.updates,
         examples=record.examples,
         **msgspec.structs.asdict(sums),
-        absent=() if record.updates == len(slots) else tuple(islice(absent, MAX_ABSENT)),
+        absent=() if record.updates == len(slots) else tuple(islice(_absent(record, slots), MAX_ABSENT)),
         order=record.order,
         numbers={**dict.fromkeys((figure.name for figure in figures), None), **without_parts(record.numbers)},
         evaluated_peer=evaluated_peer(record, slots),
     )
+
+
+def _absent(record: RoundRecord, slots: dict[int, str]) -> Iterator[int]:
+    """The slots that a round neither counted nor left out, without a step for each of the others."""
+    width = next(reversed(slots), 0) // 8 + 1 if record.slots else 0
+    rest = (1 << 8 * width) - 1 & ~int.from_bytes(record.slots[:width], "little") & ~int.from_bytes(record.unchosen[:width], "little")
+    while rest:
+        if (slot := (rest & -rest).bit_length() - 1) in slots:
+            yield slot
+        rest &= rest - 1
 
 
 def _metrics(core: Core, job: Job) -> dict[str, float]:

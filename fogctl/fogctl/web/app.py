@@ -172,7 +172,7 @@ async def _body(request: Request, limit: int) -> AsyncIterator[bytes]:
 
 
 def _ok(data: Any) -> str:
-    return envelope.ok(shown(data) if isinstance(data, msgspec.Struct) else data)
+    return msgspec.json.encode(envelope.wrapped(shown(data))).decode() if isinstance(data, msgspec.Struct) else envelope.ok(data)
 
 
 def _json(text: str, status: int = 200, headers: dict[str, str] | None = None) -> Response:

@@ -45,7 +45,7 @@ def shown(body: Struct) -> dict[str, Any]:
     found: dict[str, Any] = _json(body)
     match body:
         case JobStatus():
-            found["history"] = [shown_round(entry) for entry in body.history]
+            found["history"] = [*map(_flat_round, found["history"])]
         case JobResult():
             found["status"] = shown(body.status)
         case Top():
@@ -56,7 +56,13 @@ def shown(body: Struct) -> dict[str, Any]:
 
 
 def shown_round(entry: RoundShown) -> dict[str, Any]:
-    return _beside({key: value for key, value in _json(entry).items() if not (key in YIELDING and key in entry.numbers)}, "numbers")
+    return _flat_round(_json(entry))
+
+
+def _flat_round(entry: dict[str, Any]) -> dict[str, Any]:
+    for key in YIELDING & entry["numbers"].keys():
+        entry.pop(key, None)
+    return _beside(entry, "numbers")
 
 
 def _json(body: Struct) -> dict[str, Any]:

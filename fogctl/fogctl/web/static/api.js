@@ -115,7 +115,6 @@ export function useStaleness() {
   return stale;
 }
 
-const PAGE_ROUNDS = 2000;
 const OVERLAP = 50;
 
 /** A job's status with its whole history. Later polls read only the rounds that may still change, from a number that all tabs agree on. */
@@ -128,9 +127,13 @@ export async function loadJob(job, previous) {
   if (after && (status.state !== previous.state || status.submitted_at !== previous.submitted_at || status.round < previous.round))
     return loadJob(job);
   let history = known.filter((round) => round.round <= after).concat(status.history);
-  while (status.history.length >= PAGE_ROUNDS || (status.history.length > 2 * OVERLAP && history.at(-1).round < status.round - 1)) {
-    status = await get("job.status", { job, after: history.at(-1).round });
-    history = history.concat(status.history);
+  const read = (from) => get("job.status", { job, after: from });
+  while (status.history.length > 2 * OVERLAP && history.at(-1).round < status.round) {
+    // A reply holds only so many rounds. Where the next ones begin is a guess, so that two can be under way at once.
+    const starts = [history.at(-1).round, history.at(-1).round + status.history.length].filter((from) => from < status.round);
+    for (const [at, page] of (await Promise.all(starts.map(read))).entries()) {
+      if (starts[at] === history.at(-1).round) [status, history] = [page, history.concat(page.history)];
+    }
   }
   return { ...status, history };
 }

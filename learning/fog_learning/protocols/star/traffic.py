@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 
 from msgspec import Struct
@@ -32,9 +33,10 @@ def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[Round
     assert isinstance(plan, StarSettings)
     slots = job.nodes.count or max((record.updates + int.from_bytes(record.unchosen).bit_count() for record in records), default=1)
     size, steps = job_value_bytes(job), expected_steps(job, plan.local_steps, slots)
-    formula = sum(steps * per_step(spec, record.updates, steps, size, plan.layers, job.participation is not None).total for record in records)
-    if coded := [(record.updates, sizes) for record in records if (sizes := link_bytes(job, spec, record.updates, plan.layers))]:
-        formula = sum(updates * up + (updates if job.participation else 1) * down for updates, (up, down) in coded)
+    rounds = Counter(record.updates for record in records).items()  # (updates, rounds with so many)
+    formula = sum(times * steps * per_step(spec, updates, steps, size, plan.layers, job.participation is not None).total for updates, times in rounds)
+    if coded := [(updates, times, sizes) for updates, times in rounds if (sizes := link_bytes(job, spec, updates, plan.layers))]:
+        formula = sum(times * (updates * up + (updates if job.participation else 1) * down) for updates, times, (up, down) in coded)
     if job.evaluation.by == "data_node":
         formula += size * spec.exchanged * sum(record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records)
-    return Count(steps * len(records), formula, float(size * sum(paper(spec, record.updates) for record in records)))
+    return Count(steps * len(records), formula, float(size * sum(times * paper(spec, updates) for updates, times in rounds)))
