@@ -82,6 +82,7 @@ nav:
           - how-to/tls.md
           - how-to/agent.md
           - how-to/coordinator.md
+          - how-to/web-page.md
           - how-to/monitor.md
           - how-to/upgrade.md
       - Research:
@@ -111,6 +112,7 @@ nav:
       - reference/cli.md
       - reference/python.md
       - reference/protocols.md
+      - reference/http-api.md
       - reference/metrics.md
       - reference/energy.md
       - reference/codecs.md

@@ -34,11 +34,12 @@ def job(name, rounds=3, lr=0.1):
 @contextmanager
 def started(*words):
     """The data of a command that prints it and keeps running."""
-    with subprocess.Popen([FOGCTL, *map(str, words), "--json"], stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen([FOGCTL, *map(str, words), "--json"], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         try:
             yield data_of(process.stdout.readline())
         finally:
             process.terminate()
+        assert process.stdout.read() == ""
     assert process.returncode == 0
 
 

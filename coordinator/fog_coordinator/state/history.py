@@ -58,7 +58,8 @@ def times_named(sets: Iterable[bytes], slots: Collection[int]) -> dict[int, int]
     width = max(slots) // 8 + 1
     table = b"".join(bits[:width].ljust(width, b"\0") for bits in sets if bits)
     lowest = int.from_bytes(b"\1" * (len(table) // width))
-    return {slot: (int.from_bytes(table[slot // 8 :: width]) >> slot % 8 & lowest).bit_count() for slot in slots}
+    columns = [int.from_bytes(table[at::width]) for at in range(width)]
+    return {slot: (columns[slot // 8] >> slot % 8 & lowest).bit_count() for slot in slots}
 
 
 class History:

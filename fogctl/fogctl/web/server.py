@@ -72,7 +72,7 @@ class WebServer:
         self.port: int = self._socket.getsockname()[1]
         self.url = f"{'https' if listen.tls_cert else 'http'}://{f'[{name}]' if ':' in name else name}:{self.port}"
         self._server = uvicorn.Server(settings)
-        self._thread = threading.Thread(target=self._server.run, args=([self._socket],), name="web", daemon=True)
+        self._ended = threading.Event()  # in Python 3.11, Ctrl-C during Thread.join marks the thread as ended
 
     @property
     def link(self) -> str:
@@ -80,15 +80,21 @@ class WebServer:
         return f"{self.url}/#code={self.access.code}" if self.access.code else f"{self.url}/"
 
     def __enter__(self) -> Self:
-        self._thread.start()
+        threading.Thread(target=self._run, name="web", daemon=True).start()
         return self
 
     def __exit__(self, *error: object) -> None:
         self._server.should_exit = True
-        self._thread.join(3.0)
-        self._socket.close()
+        self._ended.wait(3.0)
+
+    def _run(self) -> None:
+        try:
+            with self._socket:
+                self._server.run([self._socket])
+        finally:
+            self._ended.set()
 
     def wait(self) -> None:
         """Until KeyboardInterrupt."""
-        self._thread.join()
+        self._ended.wait()
         raise FogError("the web server has stopped; run it again with --debug to see why")

@@ -117,23 +117,31 @@ export function useStaleness() {
 
 const OVERLAP = 50;
 
-/** A job's status with its whole history. Later polls read only the rounds that may still change, from a number that all tabs agree on. */
-export async function loadJob(job, previous) {
+/** The rounds of a status, and those after them that did not fit into it. */
+async function allRounds({ job, round, history }) {
+  let last = history;
+  while (last.length > 2 * OVERLAP && history.at(-1).round < round - 1) {
+    // Where the second reply begins is a guess, so that two can be under way at once.
+    const starts = [history.at(-1).round, history.at(-1).round + last.length].filter((after) => after < round);
+    for (const [at, page] of (await Promise.all(starts.map((after) => get("job.status", { job, after })))).entries()) {
+      if (starts[at] === history.at(-1).round) history = history.concat((last = page.history));
+    }
+  }
+  return history;
+}
+
+/**
+ * A job's status with its whole history, and the fields that `more(status)` resolves to.
+ * Later polls read only the rounds that may still change, from a number that all tabs agree on.
+ */
+export async function loadJob(job, previous, more) {
   const known = previous?.history ?? [];
   const unsettled = (known.find((round) => round.counted === "pending") ?? known.at(-1))?.round ?? 0;
   const after = Math.max(0, Math.floor(unsettled / OVERLAP) - 1) * OVERLAP;
-  let status = await get("job.status", { job, after });
+  const status = await get("job.status", { job, after });
   // At the end, and after a fall-back to a checkpoint, earlier rounds change too.
   if (after && (status.state !== previous.state || status.submitted_at !== previous.submitted_at || status.round < previous.round))
-    return loadJob(job);
-  let history = known.filter((round) => round.round <= after).concat(status.history);
-  const read = (from) => get("job.status", { job, after: from });
-  while (status.history.length > 2 * OVERLAP && history.at(-1).round < status.round) {
-    // A reply holds only so many rounds. Where the next ones begin is a guess, so that two can be under way at once.
-    const starts = [history.at(-1).round, history.at(-1).round + status.history.length].filter((from) => from < status.round);
-    for (const [at, page] of (await Promise.all(starts.map(read))).entries()) {
-      if (starts[at] === history.at(-1).round) [status, history] = [page, history.concat(page.history)];
-    }
-  }
-  return { ...status, history };
+    return loadJob(job, null, more);
+  const [rounds, fields] = await Promise.all([allRounds(status), more?.(status)]);
+  return { ...status, ...fields, history: known.filter((round) => round.round <= after).concat(rounds) };
 }

@@ -1,6 +1,6 @@
 // Job: where it is and what it waits for, its tree, curves and costs.
 import { Action } from "../action.js";
-import { download, loadJob, post, useAnswer, usePoll } from "../api.js";
+import { download, loadJob, get, post, usePoll } from "../api.js";
 import { Curves } from "../chart.js";
 import { byName, count, duration, figure, hasEnded, joules, percent, short, size, title } from "../format.js";
 import { html, useState } from "../preact.js";
@@ -52,17 +52,16 @@ function shares(status, usage) {
   return html`<${Card} name="Each node's share"><${Table} rows=${rows} id=${(row) => row.node} first=${20} columns=${columns} /><//>`;
 }
 
-function Placed({ status }) {
-  const poll = useAnswer("topology", { job: status.job });
+function placed({ tree, ...status }) {
   const awaited = new Set(status.waits.filter((wait) => !wait.minor).flatMap((wait) => wait.who));
   return html`
     <div class="beside">
       <${Card} name="Tree" note="Between sites, an edge shows uplink (↑) and downlink (↓). Within one, all that the node sent and received.">
-        ${poll.data?.nodes.length ? html`<${Tree} tree=${poll.data} awaited=${awaited} />` : pending(poll)}
+        ${tree?.nodes.length ? html`<${Tree} tree=${tree} awaited=${awaited} />` : empty("The job has no nodes.")}
       <//>
       <${Curves} jobs=${[status]} />
     </div>
-    ${shares(status, poll.data?.usage ?? {})}`;
+    ${tree && shares(status, tree.usage)}`;
 }
 
 function training(status) {
@@ -91,17 +90,19 @@ function training(status) {
       ["Energy", joules(energy.value), energy.source && `for training, ${energy.source}`],
       privacy?.epsilon_spent != null && ["Privacy spent", `ε ${short(privacy.epsilon_spent)}`, `per ${privacy.unit}`],
     ])}
-    ${
-      status.tasks.length
-        ? html`<${Placed} status=${status} />`
-        : html`<div class="beside"><${Card} name="Tree">${empty("The job has no nodes.")}<//><${Curves} jobs=${[status]} /></div>`
-    }
+    ${placed(status)}
     ${status.budgets.length > 0 && html`<${Card} name="Budgets"><${Table} rows=${status.budgets} columns=${budgets} /><//>`}
     ${status.class_metrics && html`<${Card} name="Classes"><${Table} rows=${status.class_metrics.classes} first=${12} columns=${classes} /><//>`}`;
 }
 
+/** The tree is read beside the rest of the history. A job without tasks has none. */
+async function load(job, previous) {
+  const tree = async (status) => ({ tree: status.tasks.length && !status.serving ? await get("topology", { job }) : null });
+  return withRollout(await loadJob(job, previous, tree));
+}
+
 export function Job({ name }) {
-  const poll = usePoll((previous) => loadJob(name, previous).then(withRollout));
+  const poll = usePoll((previous) => load(name, previous));
   const [node, setNode] = useState("");
   const status = poll.data;
   if (!status) return html`<${Heading} name=${name} />${pending(poll)}`;
