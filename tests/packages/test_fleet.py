@@ -118,13 +118,31 @@ def test_an_upgrade_keeps_settings_and_torch_and_restarts_the_service(fleet: Typ
     board.run("echo FOGLEARN_DATA=/srv >> /etc/default/foglearn-agent")
     before = board.property("fog-agent", "MainPID")
     board.bring([newer(file, tmp_path) for file in debs()])
-    board.type("sudo apt install ./foglearn-agent*.deb")
+    board.type("sudo apt-get install -y --only-upgrade ./foglearn-*.deb")
+    assert board.call("command -v fog-coordinator").returncode != 0
     assert board.run("dpkg-query -Wf '${Version}' foglearn-agent").endswith("+1")
     assert (pid := board.property("fog-agent", "MainPID")) not in {"0", before}
     assert "FOGLEARN_DATA=/srv" in board.run(f"cat /proc/{pid}/environ")
     until(lambda: len(online(server)) == 4, "return of the board")
     server.type(f"{JOB} upgraded")
     assert asked(server, "job status upgraded")["history"][-1]["updates"] == 3
+
+
+def test_a_backup_during_a_job_brings_back_a_wiped_server(fleet: Typed) -> None:
+    server = fleet.machines[SERVER]
+    server.type("fogctl submit /usr/share/foglearn/examples/digits.yaml --set train.rounds=100000 --name long")
+    until(lambda: asked(server, "job status long")["history"], "a round")
+    models, history = [each["model"] for each in asked(server, "model list")["versions"]], asked(server, "job status digits")["history"]
+    server.type("sudo fog-coordinator backup fleet.tgz")
+    server.run(
+        "systemctl stop fog-coordinator fog-broker; rm -r /etc/foglearn; rm -rf /var/lib/foglearn-coordinator /var/lib/private/foglearn-coordinator"
+    )
+    server.type("sudo fog-coordinator restore fleet.tgz")
+    server.type(f"sudo fogctl broker init --listen {SERVER} --install")
+    until(lambda: len(online(server)) == 4, "return of the nodes")
+    assert [each["model"] for each in asked(server, "model list")["versions"]] == models and asked(server, "job status digits")["history"] == history
+    server.type("fogctl job stop long && fogctl job result long --out result && fogctl model pull digits && fogctl enroll pi-9")
+    assert "#code=" in server.type("timeout --preserve-status 20 fogctl ui")
 
 
 def remains(machine: Machine) -> list[str]:

@@ -385,7 +385,7 @@ def _set(core: Core, now: float, user: str, question: SetNode) -> NodeSet:
     if old is None and labels is not None and not (question.tier or question.site or question.rights or question.without):
         node = _known(core, name)
         core.label(now, name, labels)
-        rights = RIGHTS if core.registry.records.open else ()
+        rights = tuple(right for right in RIGHTS if core.registry.records.open and right != "infer")  # that one always needs a record
         return NodeSet(node=name, tier=node.profile.tier, site=node.profile.site, rights=rights, seen=True, labels=node.labels)
     lacking = [key for key in ("tier", "site") if not getattr(question, key)] if old is None else []
     if lacking:

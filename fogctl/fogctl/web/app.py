@@ -18,7 +18,7 @@ from starlette.responses import FileResponse, JSONResponse, Response
 from starlette.types import Receive, Scope, Send
 
 from fog_common import config
-from fog_common.errors import ConfigError, FogError
+from fog_common.errors import ConfigError, FogError, Unreachable
 from fog_common.program import envelope
 from fog_common.wire.api.shown import shown
 from fogctl.web import openapi
@@ -81,6 +81,8 @@ class WebApp:
                 response = await self._respond(Request(scope, receive), files)
             except ClientDisconnect:
                 response = Response(status_code=400)
+            except asyncio.CancelledError:  # uvicorn would answer in plain text, and log a traceback
+                response = _json(envelope.failed(Unreachable("`fogctl ui` is stopping; start it again"), 3), 503)
             except HttpError as error:
                 response = _json(envelope.failed(error, error.exit_code), error.status, error.headers)
             except FogError as error:

@@ -11,6 +11,8 @@ const WIDTH = 132,
   SITE_LABEL = 22;
 const SIBLINGS = 12; // more than these are folded into one box
 const SMALL = 30; // in a tree with more tasks, the members of clusters are folded too
+const TIERS = ["thing", "edge", "fog", "cloud"];
+const hasUplink = (entry, parent) => entry.site !== parent.site && TIERS.indexOf(entry.tier) < TIERS.indexOf(parent.tier);
 const clip = (text, length) => (text.length > length ? `${text.slice(0, length - 1)}…` : text);
 
 /** Boxes with their places, and the sites' bands. opened: task -> how many of its children are shown. */
@@ -41,6 +43,7 @@ function layOut(entries, opened, stateOf) {
       bands.push({ site: entry.site, top: y });
       y += entry.site ? SITE_LABEL : 0;
     }
+    box.band = depth ? bands.at(-1).site : entry.site;
     const placed = entry.folded ? [] : children(entry.id, depth + 1).map((child) => place(child, depth + 1, box));
     box.y = placed.length ? (placed[0].y + placed.at(-1).y) / 2 : y;
     if (!placed.length) y += ROW;
@@ -56,10 +59,10 @@ export function Tree({ tree, awaited }) {
   const [opened, setOpened] = useState(new Map());
   const stateOf = (entry) => (entry.state === "online" && awaited.has(entry.node) ? "awaited" : entry.state);
   const { boxes, bands, width, height } = layOut(tree.nodes, opened, stateOf);
-  // Nodes count bytes by plane and not by peer. Between sites, that is enough to leave out the traffic with neighbours.
-  const traffic = ({ entry, parent }, within, between) => {
+  // Nodes count bytes by plane and not by peer. On an uplink, that is enough to leave out the traffic with neighbours.
+  const traffic = ({ entry, parent }, total, uplink) => {
     const others = (entry.folded ?? [entry]).filter((each) => each.node !== parent.entry.node);
-    const keys = new Map(others.map((each) => [each.node, each.site === parent.entry.site ? within : between]));
+    const keys = new Map(others.map((each) => [each.node, hasUplink(each, parent.entry) ? uplink : total]));
     return [...keys].reduce((sum, [node, key]) => sum + (tree.usage?.[node]?.[key] ?? 0), 0);
   };
   const edges = boxes
@@ -80,10 +83,10 @@ export function Tree({ tree, awaited }) {
       </g>`;
   }
 
-  function box({ entry, x, y }) {
+  function box({ entry, band, x, y }) {
     const state = (entry.hidden ?? [entry]).map(stateOf).find((each) => each !== "online") ?? "online";
     const name = entry.folded ? count(new Set(entry.hidden.map((each) => each.node)).size, entry.limit ? "more node" : "node") : entry.node;
-    const remark = entry.folded ? "show" : state === "online" ? entry.role : `${entry.role}, ${state}`;
+    const remark = entry.folded ? "show" : [entry.role, state !== "online" && state, entry.site !== band && entry.site].filter(Boolean).join(", ");
     const unfold = (event) => {
       event.preventDefault();
       setOpened(new Map(opened).set(entry.parent, 3 * entry.limit + SIBLINGS));

@@ -56,7 +56,7 @@ function placed({ tree, ...status }) {
   const awaited = new Set(status.waits.filter((wait) => !wait.minor).flatMap((wait) => wait.who));
   return html`
     <div class="beside">
-      <${Card} name="Tree" note="Between sites, an edge shows uplink (↑) and downlink (↓). Within one, all that the node sent and received.">
+      <${Card} name="Tree" note="Bytes that each node sent (↑) and received (↓). A site's uplink leaves out the traffic within it.">
         ${tree?.nodes.length ? html`<${Tree} tree=${tree} awaited=${awaited} />` : empty("The job has no nodes.")}
       <//>
       <${Curves} jobs=${[status]} />
