@@ -10,11 +10,12 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from fog_common.errors import ConfigError
+from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.classes import ClassMetrics, ClassShown
 from fog_common.wire.api.jobs import ByteParts, Figure, JobStatus, JobSummary, RoundShown, SentBytes, TaskShown, WaitShown
 from fog_common.wire.api.plans import StepBytes
 from fog_common.wire.api.states import ENDED, FAILED, PAUSED, PLACED, QUEUED, RUNNING, WAITING
-from fog_common.wire.messages import RoundRecord, WorkerState
+from fog_common.wire.messages import WorkerState
 from fog_common.wire.planes import SAVED, SENT_AS
 from fog_coordinator.accounts import budgets
 from fog_coordinator.accounts.idle import idle_lines

@@ -54,8 +54,7 @@ def list_(session: Session) -> None:
         for node in body.nodes
     ]
     columns = ("node", "state", "tier", "site", "cores", "memory", "torch", "version", "disk free", "cert ends", "labels", "jobs", "since", "note")
-    unused = [name for name in ("disk free", "cert ends", "labels") if all(row[columns.index(name)] == "-" for row in rows)]
-    spare = tuple(dict.fromkeys((*unused, "torch", "cores", "memory", "since", "tier", "site", "cert ends", "disk free", "labels", "version")))
+    spare = ("torch", "cores", "memory", "site", "tier", "since", "cert ends", "disk free", "labels", "version")
     session.out.table(body, columns, rows, "no nodes yet: start `fog-agent run --config FILE` on a machine", spare)
 
 

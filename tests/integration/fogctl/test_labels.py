@@ -46,7 +46,10 @@ def test_a_job_waits_for_labelled_nodes_and_places_its_server_by_label(world, fo
     world.submit(spec(nodes={"select": {"labels": {"line": "3"}}, "count": 2}, placement={"labels": {"rack": "a"}}))
     assert "1 of 2 nodes that are labelled line=3" in world.status("a")["line"]
     fogctl("node set node-3 --label line=3")
-    assert {task["node"] for task in world.finished()["tasks"]} == {"node-1", "node-3", "cloud-2"}
+    world.until(lambda: world.status("a")["state"] == "running")
+    fogctl("node set node-3 --no-label line")
+    status = world.finished()
+    assert {task["node"] for task in status["tasks"]} == {"node-1", "node-3", "cloud-2"} and status["history"][-1]["updates"] == 2
 
 
 def test_labels_outlast_a_restart_change_no_right_and_go_with_their_node(world, fogctl, capsys):

@@ -52,6 +52,7 @@ UNRECORDED = {
     "broker crl": "needs a coordinator with a CA (tests/e2e/test_tls.py)",
     "demo": "starts real processes; it prints the screen of `submit --wait`",
     "enroll": "prints random keys, in lines for a shell (tests/e2e/test_joining.py)",
+    "ui": "prints a random link, and keeps running (tests/e2e/test_web_page.py)",
     "job plot": "prints the name of its picture",
 }
 

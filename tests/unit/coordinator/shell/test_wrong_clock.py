@@ -45,7 +45,8 @@ def test_nothing_stays_of_a_start_with_a_wrong_clock(machine: Machine, wrong_s: 
     status = machine.ask(ReadJob("digits")).body
     assert (status.submitted_at, machine.ask(ReadLog("digits")).body.events[0].at) == (near(machine.now), near(machine.now))
     samples = machine.service._look(machine.service._clock(), True).samples
-    assert [value for name, rows in samples.items() if "timestamp" in name for _, value in rows] == [near(machine.now)] * 3
+    assert [holder for holder, _ in samples.pop("fog_certificate_end_timestamp_seconds")] == [("coordinator",)]
+    assert [value for name, rows in samples.items() if "timestamp" in name for _, value in rows] == [near(machine.now)] * 4
 
 
 def test_events_keep_their_dates_through_a_wrong_start_and_later_restarts(machine: Machine):
