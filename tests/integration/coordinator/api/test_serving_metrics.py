@@ -58,7 +58,8 @@ def test_no_counter_falls_with_a_restart(scraped: tuple[RolloutWorld, Samples, S
 
 def test_every_panel_has_data_and_no_alert_fires(scraped: tuple[RolloutWorld, Samples, Samples], tmp_path: Path):
     first, last = (dict(line.rsplit(" ", 1) for line in render(each).decode().splitlines() if line[0] != "#") for each in scraped[1:])
-    series = [{"series": name, "values": f"{first.get(name, '_')} {value}x200"} for name, value in last.items()]
+    ticking = {"fog_coordinator_clock_timestamp_seconds": "0+10x201"}
+    series = [{"series": name, "values": ticking.get(name, f"{first.get(name, '_')} {value}x200")} for name, value in last.items()]
     one = [{"labels": "{}", "value": 1}]
     panels = [{"expr": f"sgn(count(({asked.expression}) >= 0))", "eval_time": "10s"} for asked in queries() if asked.dashboard == "serving"]
     cases = [{**case, "exp_samples": one} for case in (*panels, {"expr": "absent(ALERTS)", "eval_time": "30m"})]
