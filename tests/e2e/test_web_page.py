@@ -34,13 +34,13 @@ def job(name, rounds=3, lr=0.1):
 @contextmanager
 def started(*words):
     """The data of a command that prints it and keeps running."""
-    with subprocess.Popen([FOGCTL, *map(str, words), "--json"], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+    with subprocess.Popen([FOGCTL, *map(str, words), "--json"], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         try:
             yield data_of(process.stdout.readline())
         finally:
             process.terminate()
-        assert process.stdout.read() == ""
-    assert process.returncode == 0
+        more, notes = process.communicate()
+    assert (process.returncode, more) == (0, "") and "Traceback" not in notes, notes
 
 
 @pytest.fixture(scope="module")
