@@ -11,6 +11,7 @@ from msgspec import UNSET, UnsetType
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import RoundRecord
+from fog_common.transfer.window import bits
 from fog_common.wire.api.classes import ClassMetrics, ClassShown
 from fog_common.wire.api.jobs import ByteParts, Figure, JobStatus, JobSummary, RoundShown, SentBytes, TaskShown, WaitShown
 from fog_common.wire.api.plans import StepBytes
@@ -316,10 +317,7 @@ def _absent(record: RoundRecord, slots: dict[int, str]) -> Iterator[int]:
     """The slots that a round neither counted nor left out, without a step for each of the others."""
     width = next(reversed(slots), 0) // 8 + 1 if record.slots else 0
     rest = (1 << 8 * width) - 1 & ~int.from_bytes(record.slots[:width], "little") & ~int.from_bytes(record.unchosen[:width], "little")
-    while rest:
-        if (slot := (rest & -rest).bit_length() - 1) in slots:
-            yield slot
-        rest &= rest - 1
+    return (slot for slot in bits(rest) if slot in slots)
 
 
 def _metrics(core: Core, job: Job) -> dict[str, float]:

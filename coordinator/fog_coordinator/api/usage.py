@@ -51,13 +51,12 @@ def by_node(core: Core, job: Job) -> dict[str, NodeUsage]:
     return {
         node: NodeUsage(
             sent_bytes=int(min(sent, LARGEST)),
-            received_bytes=int(min(received, LARGEST)),
+            received_bytes=int(min(tally.received(node), LARGEST)),
             up_bytes=min(up[node], LARGEST),
-            down_bytes=int(min(received - (tally.of(node, "received_bytes/d2d") or 0) - (tally.of(node, "received_bytes/up") or 0), LARGEST)),
+            down_bytes=int(min(sum(tally.of(node, f"received_bytes/{plane}") or 0 for plane in ("down", "cast")), LARGEST)),
             joules=job.node_joules.get(node),
         )
         for node, sent in sorted(job.metering.by_node.items())
-        for received in [tally.received(node)]
     }
 
 
