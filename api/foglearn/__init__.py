@@ -55,6 +55,8 @@ if TYPE_CHECKING:
     from foglearn.result import Result as Result
     from foglearn.simulation import Run as Run
     from foglearn.simulation import simulate as simulate
+    from foglearn.sweeps import SweepRun as SweepRun
+    from foglearn.sweeps import sweep as sweep
 
 deprecation.install()
 
@@ -81,6 +83,7 @@ _HOMES: Final = {
     "foglearn.registry": ("Registry",),
     "foglearn.result": ("Result",),
     "foglearn.simulation": ("Run", "simulate"),
+    "foglearn.sweeps": ("SweepRun", "sweep"),
 }
 _MODULE_OF: Final = {name: module for module, names in _HOMES.items() for name in names}
 

@@ -28,21 +28,25 @@ def read_document(path: Path) -> config.Document:
     return config.read(path)
 
 
-def checked_spec(job: JobSource, name: str | None = None, changes: Mapping[str, Any] | None = None, flat: bool = False) -> dict[str, Any]:
+def checked_spec(
+    job: JobSource, name: str | None = None, changes: Mapping[str, Any] | None = None, flat: bool = False, grid: Mapping[str, Any] = {}
+) -> dict[str, Any]:
     """Return the job as the coordinator takes it, with a UserWarning for each key without effect. ConfigError names the key, and the line of a file.
 
-    changes: values by dotted key. flat: the job is to run on nodes of one tier and one site.
+    changes: values by dotted key. flat: the job is to run on nodes of one tier and one site. grid: further changes, of a sweep.
     """
     if isinstance(job, Mapping):
-        document = config.Document(_plain(job, ()), "")
+        document = config.Document(plain(job, ()), "")
     elif isinstance(job, str | os.PathLike):
         document = read_document(Path(job).expanduser())
     else:
         raise ConfigError(f"job: expected the path of a job file or a dict, got {type(job).__name__}")
     if changes is not None and not isinstance(changes, Mapping):
         raise ConfigError(f"changes: expected a dict such as {{'train.lr': 0.05}}, got {type(changes).__name__}")
-    for key, value in _plain(changes or {}, ("changes",)).items():
+    for key, value in plain(changes or {}, ("changes",)).items():
         document = document.overridden("changes", key, value)
+    for key, value in grid.items():
+        document = document.overridden("grid", key, value)
     if name is not None:
         document = document.overridden("argument", "name", name)
     checked = job_in(document, fit=True)
@@ -57,7 +61,7 @@ def _callers_level() -> int:
     return next((level for level, module in enumerate(modules) if module.partition(".")[0] != __package__), 1)
 
 
-def _plain(value: Any, path: config.Path) -> Any:
+def plain(value: Any, path: config.Path) -> Any:
     """Copy a value into the types that a YAML file can hold. Paths become text, and numpy's numbers become Python's."""
     if len(path) > config.MAX_DEPTH:
         raise ConfigError(f"{config.dotted(path[:2])}: nested deeper than {config.MAX_DEPTH} levels")
@@ -70,9 +74,9 @@ def _plain(value: Any, path: config.Path) -> Any:
     if isinstance(value, Mapping):
         if wrong := [key for key in value if not isinstance(key, str)]:
             raise ConfigError(f"{config.dotted(path) or 'job'}: a key must be text, got {wrong[0]!r}")
-        return {str(key): _plain(item, (*path, key)) for key, item in value.items()}
+        return {str(key): plain(item, (*path, key)) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_plain(item, (*path, at)) for at, item in enumerate(value)]
+        return [plain(item, (*path, at)) for at, item in enumerate(value)]
     if isinstance(value, float) and not math.isfinite(value):
         raise ConfigError(f"{config.dotted(path)}: expected a finite number, got {value}")
     if isinstance(value, int) and not -(2**63) <= value < 2**63:

@@ -79,7 +79,7 @@ ui.register(app)
 audit.register(app)
 doctor.register(app)
 app.add_typer(broker.app, name="broker")
-for _optional in ("fogctl.verbs.demo", "fogctl.verbs.sim", "fogctl.verbs.paper"):
+for _optional in ("fogctl.verbs.demo", "fogctl.verbs.sim", "fogctl.verbs.sweep", "fogctl.verbs.paper"):
     if find_spec(_optional) is not None:
         import_module(_optional).register(app)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import tempfile
 import time
 from contextlib import AbstractContextManager, closing, nullcontext
@@ -79,7 +78,7 @@ def run(
     from fog_sim.experiments import ExperimentSettings, data_places, experiment
     from fog_sim.runs.pool import RunPool
     from fog_sim.runs.runner import Runner
-    from fog_sim.runs.store import RunStore
+    from fog_sim.runs.store import RunStore, cache_folder
 
     chosen = [experiment(name) for name in names]
     settings = ExperimentSettings(quick=quick, seeds=seeds, say=session.out.note, live=partial(_on_a_fleet, session) if live else None)
@@ -91,7 +90,7 @@ def run(
         _check_gif(chosen)
     flags = {"--quick": quick, "--gif": gif, f"--seeds {seeds}": seeds, "--live": live, f"--parallel {parallel}": parallel > 1}
     typed = " ".join(["fogctl paper run", *names, *(flag for flag, given in flags.items() if given)])
-    folder = out or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "foglearn" / "paper"
+    folder = out or cache_folder("paper")
     try:
         store = RunStore(folder / ".runs", data_places(settings.env))
     except OSError as error:

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from msgspec import Struct
 
 from fog_sim.runs.call import RunResult, decoded, identity, perform
-from fog_sim.runs.pool import RunPool
+from fog_sim.runs.pool import Pool
 from fog_sim.runs.progress import RunsProgress
 from fog_sim.runs.store import RunStore
 
@@ -30,7 +30,7 @@ class FinishedRun(Struct, frozen=True):
 class Runner:
     """fresh: write to the store, but do not resume from it. Without a pool the runs are made in this process."""
 
-    def __init__(self, store: RunStore | None = None, pool: RunPool | None = None, fresh: bool = False) -> None:
+    def __init__(self, store: RunStore | None = None, pool: Pool | None = None, fresh: bool = False) -> None:
         self._store, self._pool, self._fresh = store, pool, fresh
         self.finished: dict[str, FinishedRun] = {}
         """By the identity of the call, oldest first."""

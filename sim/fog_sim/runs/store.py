@@ -34,11 +34,10 @@ class RunStore:
         default those of PACKAGES. OSError if the folder cannot be made."""
         folder.mkdir(parents=True, exist_ok=True)
         self.folder = folder
-        self._source = _files(source or [Path(import_module(name).__path__[0]) for name in PACKAGES])
+        self._source = _files(source or _folders(PACKAGES))
         self._stamps = _stamps(self._source)
-        code = [(file.name, blake3(file.read_bytes()).digest()) for file in self._source]
         versions = [platform.machine(), platform.python_version(), *map(_version, LIBRARIES)]
-        self._context = blake3(repr((code, versions, _stamps(_files(data)))).encode()).digest()
+        self._context = blake3(repr((_contents(self._source), versions, _stamps(_files(data)))).encode()).digest()
 
     def get(self, call: str) -> RunResult | None:
         """call: its identity. None if the result is missing or damaged."""
@@ -67,6 +66,25 @@ class RunStore:
 
     def _path(self, call: str) -> Path:
         return self.folder / f"{blake3(self._context + call.encode()).hexdigest()}.run"
+
+
+def source_digest(packages: Sequence[str]) -> str:
+    """Of the Python files of these packages, wherever they are installed."""
+    return blake3(
+        repr(_contents([file for file in _files(_folders(packages)) if file.suffix == ".py" and "/foglearn/share/" not in str(file)])).encode()
+    ).hexdigest()
+
+
+def cache_folder(name: str) -> Path:
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "foglearn" / name
+
+
+def _folders(packages: Sequence[str]) -> list[Path]:
+    return [Path(import_module(name).__path__[0]) for name in packages]
+
+
+def _contents(files: Sequence[Path]) -> list[tuple[str, bytes]]:
+    return [(file.name, blake3(file.read_bytes()).digest()) for file in files]
 
 
 def _files(places: Sequence[Path]) -> list[Path]:

@@ -1,0 +1,269 @@
+"""A job for every combination of some values and for several seeds, simulated or on a fleet."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import os
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Executor
+from functools import cache, partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from blake3 import blake3
+from msgspec.structs import replace
+
+from fog_common import config
+from fog_common.errors import ConfigError, JobFailed, Refused, TimedOut
+from fog_common.wire.api.jobs import Figure, JobStatus
+from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, FINISHED
+from fog_common.wire.api.verbs import FetchResult, ListJobs, ReadJob
+from fog_learning.core.registry import METHODS
+from fog_learning.data import places
+from fog_sim.runs.call import identity
+from fog_sim.runs.pool import ExecutorPool, RunPool
+from fog_sim.runs.runner import Runner
+from fog_sim.runs.store import PACKAGES, RunStore, cache_folder, source_digest
+from foglearn import submission
+from foglearn.following import insist, poll
+from foglearn.jobfile import JobSource, checked_spec, plain
+from foglearn.projects import project_files
+from foglearn.settings import settings
+from foglearn.simulation import SimSetting, run_simulation
+
+if TYPE_CHECKING:
+    from foglearn.client import Client
+
+MOST_RUNS: Final = 10_000
+_one_at_a_time: Final = threading.Lock()
+"""Threads share torch's random numbers."""
+OnProgress = Callable[[int, int], None]
+Point = tuple[dict[str, Any], dict[str, Any]]
+"""(the grid's values, the job) of one run."""
+
+
+class SweepRun(msgspec.Struct, frozen=True, kw_only=True):
+    """One run of a sweep.
+
+    Attributes:
+        values: The grid's values, by dotted key.
+        seed: The job's seed.
+        metrics: The last value of each metric.
+        headline: The metrics by which the method is judged, the main one first.
+        rounds: The number of completed rounds.
+        wall_s: The job's duration, simulated or real. None with `local=True`.
+        sent_bytes: What its nodes sent. None with `local=True`.
+        digest: The BLAKE3 of the trained weights.
+        job: The job's name on the fleet; "" in a simulation.
+        error: Why the run failed; "" if it finished.
+        resumed: An earlier sweep made this run.
+    """
+
+    values: dict[str, Any] = {}
+    seed: int = 0
+    metrics: dict[str, float] = {}
+    headline: tuple[Figure, ...] = ()
+    rounds: int = 0
+    wall_s: float | None = None
+    sent_bytes: float | None = None
+    digest: str = ""
+    job: str = ""
+    error: str = ""
+    resumed: bool = False
+
+    def record(self) -> dict[str, Any]:
+        """Return the run as a flat dict, a row for `pandas.DataFrame`."""
+        fields = {name: getattr(self, name) for name in ("rounds", "wall_s", "sent_bytes", "digest", "job", "error")}
+        head = {**self.values, "seed": self.seed}
+        return head | self.metrics | head | fields  # a node names the metrics, so they cannot replace a field
+
+
+def sweep(
+    job: JobSource,
+    grid: Mapping[str, Iterable[Any]] | None = None,
+    seeds: int = 1,
+    *,
+    changes: Mapping[str, Any] | None = None,
+    parallel: int = 1,
+    executor: Executor | None = None,
+    fresh: bool = False,
+    nodes: int | None = None,
+    links: str | os.PathLike[str] = "wifi",
+    topology: str | os.PathLike[str] = "",
+    local: bool = False,
+    allow_models: Sequence[str] = (),
+    methods: Sequence[str] | None = None,
+    progress: OnProgress | None = None,
+) -> list[SweepRun]:
+    """Simulate a job for every combination of the grid's values. Finished runs are kept, so a second call makes only the missing ones.
+
+    Args:
+        job: A job file, or the same keys as a dict.
+        grid: The values to try, by dotted key: `{"train.lr": [0.01, 0.1]}`.
+        seeds: Runs for each combination. The seeds of the job and of the simulated fleet rise by one each time.
+        changes: Values that replace the job's in all runs.
+        parallel: The number of processes. They import the calling script, so it needs `if __name__ == "__main__":`.
+        executor: Makes the runs instead, and stays open. Its workers need the same foglearn, and the project and the data at the same paths.
+        fresh: Make all runs again.
+        nodes: As for `simulate`.
+        links: As for `simulate`.
+        topology: As for `simulate`.
+        local: As for `simulate`.
+        allow_models: As for `simulate`.
+        methods: Methods from installed packages that the job may use; by default those of `fogctl.yaml`.
+        progress: Is called with the numbers of finished and of all runs.
+
+    Returns:
+        The runs in the order of the grid. One whose job failed has an `error`.
+
+    Raises:
+        ConfigError: An argument or one of the jobs is wrong.
+        Refused: A worker has other source code.
+        JobFailed: The executor broke, or a run's process died twice.
+    """
+    METHODS.allow(methods := settings(os.environ.get("FOGLEARN_CONFIG")).methods if methods is None else tuple(methods))
+    if parallel < 1 or (executor is not None and parallel > 1):
+        raise ConfigError("parallel: expected 1 or more processes, and no executor beside them")
+    if local and links != "wifi":
+        raise ConfigError("a local run has no links; leave one of the two out")
+    points = grid_points(job, grid, seeds, changes, flat=not topology)
+    files = {"links": os.path.expanduser(links), "topology": os.path.expanduser(topology), "faults": ""}
+    given: dict[str, Any] = {
+        "spec": {},
+        "nodes": nodes,
+        "level": "chunk",
+        "seed": 0,
+        "limit_s": 86_400.0,
+        "allow_models": allow_models,
+        "local": local,
+    }
+    setting, code = config.convert(given | files, SimSetting), cache(_code_digest)
+    calls = [partial(_simulate, replace(setting, spec=spec, seed=at % seeds), methods, code(_projects(spec))) for at, (_, spec) in enumerate(points)]
+    try:
+        store = RunStore(cache_folder("sweeps"), _inputs(setting, points))
+    except OSError as error:
+        raise ConfigError(
+            f"finished runs cannot be kept in {cache_folder('sweeps')}: {error.strerror}; set XDG_CACHE_HOME to another folder"
+        ) from None
+    with contextlib.closing(RunPool(parallel)) if parallel > 1 else contextlib.nullcontext() as pool:
+        runner = Runner(store, pool if executor is None else ExecutorPool(executor), fresh)
+        if progress is not None:
+            runner.on_progress = lambda state: progress(state.finished, state.total)
+        runs = runner.results("", [("", call) for call in calls])
+    store.discard(identity(call) for call, run in zip(calls, runs, strict=True) if run.error)
+    return [
+        replace(run, values=values, seed=spec["seed"], resumed=runner.finished[identity(call)].resumed)
+        for (values, spec), call, run in zip(points, calls, runs, strict=True)
+    ]
+
+
+def sweep_on_fleet(
+    client: Client, points: Sequence[Point], parallel: int = 1, fresh: bool = False, progress: OnProgress | None = None
+) -> list[SweepRun]:
+    """Run the points as jobs, `parallel` at a time. A job's name follows from its content, so a second call finds the jobs of the first."""
+    if parallel < 1:
+        raise ConfigError("parallel: expected 1 or more jobs")
+    states = {job.name: job for job in reversed(insist(client, ListJobs()).jobs)}
+    known = {name: job.job for name, job in states.items() if job.state not in (ENDED if fresh else (FAILED, CANCELLED))}
+    earlier, project = set(known.values()), cache(_project_digest)
+    waiting, running, runs = deque(points), deque[tuple[Point, str]](), list[SweepRun]()
+    while waiting or running:
+        while waiting and len(running) < parallel:
+            _, spec = point = waiting.popleft()
+            name = f"{spec['name'][:21]}-{blake3(repr((spec, project(_projects(spec)))).encode()).hexdigest()[:10]}"
+            known[name] = known.get(name) or submission.submit(client, {**spec, "name": name}).job
+            running.append((point, known[name]))
+        if progress is not None:
+            progress(len(runs), len(points))
+        (values, spec), job = running.popleft()
+        status = poll(client, ReadJob(job, after=1 << 30), lambda status: status.state in ENDED)
+        run = _finished(status, insist(client, FetchResult(job)).digest) if status.state == FINISHED else SweepRun(error=status.why or status.state)
+        runs.append(replace(run, values=values, seed=spec["seed"], job=job, resumed=job in earlier))
+    if progress is not None:
+        progress(len(runs), len(points))
+    return runs
+
+
+def grid_points(
+    job: JobSource, grid: Mapping[str, Iterable[Any]] | None, seeds: int, changes: Mapping[str, Any] | None, flat: bool = False
+) -> list[Point]:
+    """All runs, checked before any begins, with the seeds of a combination side by side. ConfigError."""
+    axes = {}
+    for key, values in (grid or {}).items():
+        listed = isinstance(values, Iterable) and not isinstance(values, str | Mapping)
+        axes[key] = plain(list(itertools.islice(values, MOST_RUNS + 1)), ("grid", key)) if listed else []
+        if not axes[key] or len(set(map(repr, axes[key]))) < len(axes[key]):
+            raise ConfigError(f"grid: {key}: expected a list of different values, such as [0.01, 0.1]")
+    if not 1 <= seeds * math.prod(map(len, axes.values())) <= MOST_RUNS:
+        raise ConfigError(f"a sweep has 1 to {MOST_RUNS} runs; change the grid or the number of seeds")
+    points: list[Point] = []
+    for combination in itertools.product(*axes.values()):
+        chosen = dict(zip(axes, combination, strict=True))
+        spec = checked_spec(job, changes=changes, flat=flat, grid=chosen)
+        if METHODS[spec["method"]["name"]].serves:
+            raise ConfigError("a serving job never ends, so it cannot be part of a sweep")
+        points += [(chosen, {**spec, "seed": spec["seed"] + step}) for step in range(seeds)]
+    return points
+
+
+def _simulate(setting: SimSetting, methods: tuple[str, ...], code: str) -> SweepRun:
+    """One run, in whichever process or on whichever machine."""
+    if _code_digest(_projects(setting.spec)) != code:
+        raise Refused(
+            f"the worker on {os.uname().nodename} has other source code; give it the same foglearn and project, and change neither during a sweep"
+        )
+    with _one_at_a_time:
+        METHODS.allow(methods)
+        try:
+            world, status, _ = run_simulation(setting, lambda *_: None)
+        except (JobFailed, TimedOut) as error:
+            return SweepRun(error=str(error))
+    run = _finished(status, world.coordinator.ask(FetchResult(status.job)).digest)
+    return replace(run, wall_s=None, sent_bytes=None) if setting.local else run
+
+
+def _finished(status: JobStatus, digest: str) -> SweepRun:
+    return SweepRun(
+        metrics=status.metrics, headline=status.headline, rounds=status.round, wall_s=status.wall_s, sent_bytes=status.bytes.total, digest=digest
+    )
+
+
+def _projects(spec: dict[str, Any]) -> tuple[str, ...]:
+    return tuple(folder for name in ("learner", "strategy") if (folder := (spec.get(name) or {}).get("project")))
+
+
+def _project_digest(folders: tuple[str, ...]) -> str:
+    return blake3(msgspec.msgpack.encode([project_files(Path(folder)) for folder in folders], order="sorted")).hexdigest()
+
+
+@cache
+def _own_digest() -> str:
+    return source_digest((*PACKAGES, "foglearn"))
+
+
+def _code_digest(projects: tuple[str, ...]) -> str:
+    return _own_digest() + _project_digest(projects)
+
+
+def _inputs(setting: SimSetting, points: Sequence[Point]) -> list[Path]:
+    """Files whose change outdates the kept runs: the data, allowed modules, and every file that the jobs name."""
+    modules = (find_spec(name.partition(".")[0]) for name in setting.allow_models if name.partition(".")[0].isidentifier())
+    named = {setting.links, setting.topology, *_texts([spec for _, spec in points]), *(module.origin or "" for module in modules if module)}
+    data = {str(place) for name in {spec.get("data", {}).get("name", "") for _, spec in points} if name for place in places(name, {}, os.environ)}
+    if any("learner" in spec for _, spec in points):  # it may open any data set
+        data.add(os.path.expanduser(os.environ.get("FOGLEARN_DATA", "")))
+    return [Path(place) for place in sorted({*data, *filter(os.path.isfile, named)}) if place]
+
+
+def _texts(value: object) -> Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, dict | list | tuple):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _texts(item)
