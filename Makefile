@@ -1,4 +1,4 @@
-# Targets: setup demo check test docs test-ui test-tutorials test-flower test-openvino test-models test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean.
+# Targets: setup demo check test docs test-ui test-cluster test-tutorials test-flower test-openvino test-models test-floors digests screens bench bench-cluster bench-scale bench-peers chaos attacks packages test-packages arm clean.
 # All work in a fresh clone. `make demo` installs only what the demo needs into .venv; `make setup` and the other targets add the rest.
 #
 #   make setup PYTHON=python3.12                 another interpreter (3.11 or newer)
@@ -33,11 +33,13 @@ BASE ?=
 ARCH ?= $(shell dpkg --print-architecture 2>/dev/null)
 PY ?= 3.11
 TORCH ?=
+# where `make test-cluster` installs its servers; for root, a place that the user nobody can read
+export CLUSTER_ENGINES ?= $(CURDIR)/build/cluster
 
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-ui test-tutorials test-flower test-openvino test-models test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean
+.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-ui test-cluster bench-cluster test-tutorials test-flower test-openvino test-models test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean
 
 help:
 	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
@@ -46,6 +48,7 @@ help:
 	@echo "make test    the same with more seeds, and the integration, compatibility, contract, broker and end-to-end tests"
 	@echo "make docs    regenerate the reference and the plots in docs, and build the site into build/site"
 	@echo "make test-ui  all tests of the web page in Chromium (apt install chromium), and of its HTTP API"
+	@echo "make test-cluster  install RabbitMQ, PostgreSQL and SeaweedFS into build/cluster with micromamba, and test a fleet with a standby on them"
 	@echo "make test-tutorials  type the commands of the tutorials against the demo's fleet"
 	@echo "make test-flower  install Flower into build/flower, and run its clients as Learners"
 	@echo "make test-openvino  install ONNX Runtime's OpenVINO build into build/openvino, and serve through it"
@@ -56,6 +59,7 @@ help:
 	@echo "make bench   measure against a bare MQTT loop, numpy and torch; writes bench/results/latest.json"
 	@echo "make bench-peers  install Flower and NVIDIA FLARE into .peers and measure them beside foglearn (ARGS=--help)"
 	@echo "make bench-scale  the coordinator with 250 to 5 000 stand-in agents, played and live (about six minutes; ARGS=\"--nodes 1000\")"
+	@echo "make bench-cluster  kills, takeovers, 5 000 agents and 100 schedules of faults on those servers (an hour; ARGS=--help)"
 	@echo "make chaos   6 000 simulated and more than 50 live schedules of faults, serving under faults, then every test with all of its cases (hours; SEED=N for other schedules)"
 	@echo "make attacks mutated messages against fleets with jobs of fedavg and fog, for ten minutes (ARGS=\"--minutes 60 --jobs fog-d2d\")"
 	@echo "make packages  the wheel and the Debian packages, into dist (ARCH=arm64 PY=3.13 for other machines)"
@@ -105,6 +109,17 @@ pytest-test: $(READY)
 test-ui: $(READY)
 	@command -v chromium >/dev/null || { echo "make test-ui needs Chromium: apt install chromium" >&2; exit 2; }
 	$(BIN)/python -m pytest --tier chaos tests/integration/fogctl/web tests/e2e/test_web_page.py $(ARGS)
+
+$(CLUSTER_ENGINES)/.ready: tests/cluster/engines.txt
+	@command -v micromamba >/dev/null || { echo "this target installs its servers from conda-forge, and needs micromamba on the PATH" >&2; exit 2; }
+	micromamba create --quiet --yes --prefix $(@D) --override-channels --channel conda-forge --file $<
+	@touch $@
+
+test-cluster: $(READY) $(CLUSTER_ENGINES)/.ready
+	$(BIN)/python -m pytest --tier chaos tests/cluster $(ARGS)
+
+bench-cluster: $(READY) $(CLUSTER_ENGINES)/.ready
+	$(BIN)/python -m bench.cluster $(ARGS)
 
 test-tutorials: $(READY)
 	$(BIN)/python -m pytest --tier chaos tests/e2e/test_tutorials.py $(ARGS)

@@ -27,6 +27,7 @@ class Stored(Struct, frozen=True):
 
     tables: tuple[DesiredJob, ...] = ()
     ends: tuple[JobEnd, ...] = ()
+    term: int = 0
 
 
 def takes_requests(table: DesiredJob) -> bool:

@@ -200,7 +200,7 @@ def _broker(config: AgentConfig) -> str:
     config = _current(config)
     bus = MqttBus(config.broker, f"{config.node}_check", events.put)
     bus.subscribe(*topics.inbox_filters(config.fleet, config.site, config.node, topics.CONTROL), qos=1)
-    where, began = f"{config.broker.host}:{config.broker.port}", time.monotonic()
+    where, began = config.broker.where, time.monotonic()
     bus.start()
     try:
         event = events.get(timeout=CONNECT_S)

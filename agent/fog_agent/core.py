@@ -15,7 +15,7 @@ from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from fog_agent.assignments import Assignments, Stored, takes_requests
-from fog_agent.effects import Effect, MeasureData, Renew, Say, SendLog, Speak
+from fog_agent.effects import Effect, MeasureData, Renew, Say, SendLog, Speak, StoreTerm
 from fog_agent.link import LinkProbe
 from fog_agent.presence import COALESCE_S, Herald, earliest
 from fog_agent.supervised import Slot, answers
@@ -126,7 +126,7 @@ class AgentCore:
         self.stats = StatsDesk(node, self._effects)
         self._open_store = files
         self._born = now
-        self._desired = self._max_payload = 0
+        self._desired = self._max_payload = self._term = 0
         self._devices = DeviceTable()
         self._coordinator = ""
         self._superseded: tuple[str, ...] = ()
@@ -182,6 +182,7 @@ class AgentCore:
     def on_start(self, stored: Stored, now: float) -> None:
         """Take what the last process has stored, before any message. Jobs that need other nodes wait for the coordinator."""
         self._assignments.restore(stored)
+        self._term = stored.term
         serving = {name: table for name, table in self._assignments.tables.items() if takes_requests(table) and self._sound(table)}
         for name, table in serving.items():
             self._devices = table.devices or self._devices
@@ -381,6 +382,12 @@ class AgentCore:
         return files if files is not None and not self._supervisor.warden.spent() else None
 
     def _apply(self, desired: Desired, now: float) -> None:
+        if desired.term is not UNSET and desired.term != self._term:
+            self._herald.changed(now)  # the heartbeat tells every coordinator which term counts
+            if desired.term < self._term:
+                return
+            self._term, self._superseded = desired.term, tuple(nonce for nonce in self._superseded if nonce != desired.nonce)
+            self._effects.append(StoreTerm(desired.term))
         if desired.nonce in self._superseded or (desired.nonce == self._coordinator and desired.number < self._desired):
             return  # from a former coordinator process, or older than the last one
         if desired.nonce != self._coordinator:
@@ -499,5 +506,6 @@ class AgentCore:
             site=self.profile.site,
             held=self._assignments.held({*self.slots, *(state.job for state in last)}),
             ledgers=self.ledgers or UNSET,
+            term=self._term or UNSET,
         )
         self._effects.append(Speak(heartbeat))

@@ -104,7 +104,7 @@ class Daemon:
     def _handle(self, item: Item, now: float) -> None:
         match item:
             case Connected(_, refused):
-                log.info("connected broker=%s:%d", self._config.broker.host, self._config.broker.port)
+                log.info("connected broker=%s", self._config.broker.where)
                 if refused:
                     log.error("this node receives nothing from the coordinator: the broker refuses %s; correct its access list", ", ".join(refused))
                 self._core.on_profile(self._profile())
@@ -206,6 +206,8 @@ class Daemon:
                             self._core.on_worker_exited(job, incarnation, CANNOT_START, now, why)
                     case do.StoreTable(job, table):
                         self._core.on_stored(job, self._assignments.write_table(job, table), now)
+                    case do.StoreTerm(term):
+                        self._assignments.write_term(term)
                     case do.StoreEnds(ends):
                         self._core.on_stored("", self._assignments.write_ends(ends), now)
                     case do.StartWorker(job, incarnation, light):

@@ -34,6 +34,12 @@ class StoreEnds(Struct, frozen=True, tag=True):
     ends: tuple[JobEnd, ...]
 
 
+class StoreTerm(Struct, frozen=True, tag=True):
+    """Store the highest term of a coordinator, if the disk allows."""
+
+    term: int
+
+
 class StartWorker(Struct, frozen=True, tag=True):
     """Start a worker; its end, or the failed start, comes as on_worker_exited(job, incarnation, …)."""
 
@@ -132,6 +138,7 @@ Effect = (
     SaveIncarnation
     | StoreTable
     | StoreEnds
+    | StoreTerm
     | StartWorker
     | AssignWorker
     | StopWorker

@@ -256,7 +256,8 @@ class Client:
         that is more than the broker says that it takes."""
         id = f"{text}-{secrets.token_hex(8)}"
         topic = topics.TO.at(fleet=self.settings.fleet, site=CLOUD_SITE, node=self.user, sender=sender or self.user, kind=self._reply_kind)
-        self._bus.publish(topic, messages.encode(Reply(id, body=bytes(filler))), qos=1)
+        # Some brokers answer a forgery by closing the connection, and QoS 1 would repeat it on each new one.
+        self._bus.publish(topic, messages.encode(Reply(id, body=bytes(filler))), qos=0 if sender else 1)
         return id
 
     def hear(self, ids: set[str], until: set[str], at_most_s: float) -> dict[str, float]:
@@ -275,7 +276,7 @@ class Client:
 
     @property
     def where(self) -> str:
-        return f"{self.settings.broker.host}:{self.settings.broker.port}"
+        return self.settings.broker.where
 
     @property
     def _reply_kind(self) -> str:
@@ -308,7 +309,7 @@ class Client:
                 self._connected, self._why = False, why
                 if lasting:
                     hint = ", or give --user and --password-file" if why.endswith("broker.password") else ""
-                    raise Refused(f"the broker {why}{hint}" if why.startswith(self.where) else why)
+                    raise Refused(f"the broker {why}{hint}" if why.startswith(tuple(self.where.split(", "))) else why)
             case Received(topic, payload):
                 try:
                     route = topics.parse(topic)

@@ -33,6 +33,7 @@ from foglearn.settings import settings
 
 if TYPE_CHECKING:
     from foglearn.prediction import Prediction
+    from foglearn.sweeps import SweepRun
 
 _Seconds: Any = Annotated[float, Meta(gt=0, le=86_400)]
 
@@ -50,7 +51,7 @@ class Fleet:
     def __init__(self, client: Client, opened: contextlib.ExitStack) -> None:
         self._client, self._opened = client, opened
         self.models = Registry(client)
-        self.address = f"{client.settings.broker.host}:{client.settings.broker.port}"
+        self.address = client.settings.broker.where
 
     def __repr__(self) -> str:
         return f"Fleet({self._client.settings.fleet!r} at {self.address})"
@@ -106,6 +107,26 @@ class Fleet:
             ConfigError: The job is wrong.
         """
         return submission.plan(self._client, self._spec(job, name, changes))
+
+    def sweep(
+        self,
+        job: JobSource,
+        grid: Mapping[str, Iterable[Any]] | None = None,
+        seeds: int = 1,
+        *,
+        changes: Mapping[str, Any] | None = None,
+        parallel: int = 1,
+        fresh: bool = False,
+    ) -> list[SweepRun]:
+        """Run `foglearn.sweep` as jobs of this fleet, `parallel` at a time, and wait for them. A second call reuses the jobs of the first.
+
+        Raises:
+            ConfigError: An argument or one of the jobs is wrong.
+        """
+        from foglearn.sweeps import grid_points, sweep_on_fleet
+
+        METHODS.allow(self._client.settings.methods)
+        return sweep_on_fleet(self._client, grid_points(job, grid, seeds, changes), parallel, fresh)
 
     def _spec(self, job: JobSource, name: str | None, changes: Mapping[str, Any] | None) -> dict[str, Any]:
         METHODS.allow(self._client.settings.methods)

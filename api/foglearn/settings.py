@@ -46,7 +46,7 @@ def settings(
     at = base.broker
     if broker is not None:
         host, port = address(broker, at.has_tls)
-        at = replace(at, host=host, port=port)
+        at = replace(at, host=host, port=port, hosts=())
     name = checked_id(user, "--user") if user is not None else base.user
     if at.username and user is not None and at.username != user:
         at = replace(at, username=user, password="")

@@ -28,15 +28,15 @@ STEADY_S: Final = 10.0
 
 
 class LiveFleet:
-    def __init__(self, fleet: LocalFleet, swarm: Swarm) -> None:
-        self.fleet, self.swarm = fleet, swarm
+    def __init__(self, fleet: LocalFleet, swarm: Swarm, patience_s: float = PATIENCE_S) -> None:
+        self.fleet, self.swarm, self._patience_s = fleet, swarm, patience_s
 
     def seconds_until(self, done: Callable[[], bool]) -> float:
-        """TimeoutError after PATIENCE_S."""
+        """TimeoutError when the patience is over."""
         began = time.monotonic()
         while not done():
             self.fleet.check()
-            if time.monotonic() > began + PATIENCE_S or not self.swarm.alive:
+            if time.monotonic() > began + self._patience_s or not self.swarm.alive:
                 raise TimeoutError(f"given up after {time.monotonic() - began:.0f} s; the coordinator's log: {self.fleet.log('coordinator')}")
             time.sleep(0.5)
         return time.monotonic() - began

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import heapq
 import selectors
+import ssl
 import threading
 import time
 from collections import deque
+from collections.abc import Mapping
 from typing import Any, Final, Self
 
 import paho.mqtt.client as paho
@@ -15,6 +17,7 @@ from paho.mqtt.enums import CallbackAPIVersion
 from bench.scale.agents import StandInAgent, stand_ins
 from fog_common.bus.base import BrokerConfig, Connected, Received
 from fog_common.bus.client import opened
+from fog_common.bus.tls import tls_context
 
 AT_ONCE: Final = 50
 """Connections that the broker has not answered yet; mosquitto's backlog is 100."""
@@ -23,9 +26,10 @@ AT_ONCE: Final = 50
 class Swarm:
     """The agents connect on entering, and live until leaving."""
 
-    def __init__(self, broker: BrokerConfig, nodes: int) -> None:
+    def __init__(self, broker: BrokerConfig, nodes: int, access: Mapping[str, BrokerConfig] = {}) -> None:
+        """access: of the agents that have their own."""
         self.agents = stand_ins(nodes, time.monotonic())
-        self._broker = broker
+        self._broker, self._access = broker, access
         self._clients: dict[StandInAgent, paho.Client] = {}
         self._connecting = 0
         self._selector = selectors.DefaultSelector()
@@ -60,8 +64,7 @@ class Swarm:
             while waiting and self._connecting < AT_ONCE:
                 self._connect(waiting.popleft())
             for key, _ in self._selector.select(min(0.1, self._timers[0][0] - time.monotonic()) if self._timers else 0.1):
-                if self._clients[key.data].loop_read():
-                    raise ConnectionError(f"the broker closed the connection of {key.data.core.node}")
+                self._read(key.data)
                 self._perform(key.data)
             now = time.monotonic()
             while self._timers and self._timers[0][0] <= now:
@@ -69,6 +72,13 @@ class Swarm:
                 if self._due[agent := self.agents[number]] == at:
                     agent.on_timer(time.monotonic())
                     self._perform(agent)
+
+    def _read(self, agent: StandInAgent) -> None:
+        client = self._clients[agent]
+        while not client.loop_read():
+            if not (isinstance(connection := client.socket(), ssl.SSLSocket) and connection.pending()):
+                return
+        raise ConnectionError(f"the broker closed the connection of {agent.core.node}")
 
     def _connect(self, agent: StandInAgent) -> None:
         def subscribed(*_: object) -> None:
@@ -81,7 +91,11 @@ class Swarm:
         client.on_socket_open = opened
         client.on_subscribe = subscribed
         client.on_message = lambda _, __, message: agent.exchange.on_bus(time.monotonic(), Received(message.topic, message.payload, message.retain))
-        client.connect(self._broker.host, self._broker.port)
+        endpoints = self._access.get(agent.core.node, self._broker).endpoints
+        broker = endpoints[agent.number % len(endpoints)]
+        if (context := tls_context(broker)) is not None:
+            client.tls_set_context(context)
+        client.connect(broker.host, broker.port)
         client.subscribe([(name, 1) for name in agent.exchange.filters])
         connection: Any = client.socket()
         self._selector.register(connection, selectors.EVENT_READ, agent)

@@ -240,6 +240,8 @@ MODULES: Final[dict[str, str]] = {
 """A module that no longer exists -> the module that has its names. The row of a package holds for all modules inside it."""
 
 NAMES: Final[dict[str, str | Kept | Gone]] = {
+    **_moved("fog_coordinator.state.broker_users", "fog_coordinator.state.user_directories", "COMMANDS RESPONSES USERS_PER_BATCH"),
+    **_moved("fog_coordinator.shell.app", "fog_coordinator.shell.process", "GATHER_S"),
     "fog_learning.data.images.GREY": "fog_learning.data.pixels.GREY",
     "fog_learning.data.moments.CHUNK_VALUES": "fog_learning.data.lazy.BLOCK_VALUES",
     "fog_learning.serving.export.files.COPIES": "fog_learning.serving.export.memory.LOAD_COPIES",

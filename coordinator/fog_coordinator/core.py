@@ -50,7 +50,9 @@ from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.senders import Senders
 from fog_coordinator.state.storage import Storage
 from fog_coordinator.state.strangers import Strangers
+from fog_coordinator.state.term import Term
 from fog_coordinator.state.troubles import with_nodes
+from fog_coordinator.state.user_directories import UserListing
 from fog_coordinator.state.wall_clock import WallClock
 
 
@@ -77,6 +79,7 @@ class Core:
         self.credentials = credentials
         self.wall = wall or WallClock()
         self.storage = Storage()
+        self.term = Term()
         self.check = check or admission.checked
         self.started_at: float | None = None
         self.denied: tuple[str, ...] = ()
@@ -92,6 +95,10 @@ class Core:
         if self.aside:  # the rows that cannot be read may claim any file
             self.files.claims.append(self.files.store.names)
         self.models, self.broker_users, self.revocations = self._fleet_state.models, self._fleet_state.broker_users, self._fleet_state.revocations
+        for name in operators or ():
+            self.broker_users.admit(name, "operator")
+        for name, record in self.registry.records.items():
+            self.broker_users.admit(name, "device" if record.device else "node")
         self.job_keys = self._fleet_state.desk.keys
         self.registrar = Registrar(self._fleet_state, self.files, self.audit, self.operators, len(self.book) == len((tables or {}).get("jobs", [])))
         self.files.claims.append(lambda: project_digests(self.book, self.models))
@@ -107,6 +114,11 @@ class Core:
         self.enrolments = Enrolments(self._fleet_state, read, self.audit, self.operators, self.admit, self.wall)
         self._story = Story()
         self._measure_at: float | None = None
+
+    @property
+    def storage_problems(self) -> tuple[str, ...]:
+        """Of the journal or the disk, and of the shared store."""
+        return tuple(filter(None, (self.storage.problem, self.files.problem)))
 
     @property
     def registry(self) -> Registry:
@@ -128,6 +140,10 @@ class Core:
         self._story.add(now, "connected")
         self._watchdog.connected = True
         self.registry.begin(now)
+        if self.credentials.rabbitmq:  # it sends no retained presence to a wildcard
+            for node in self.registry:
+                if not (node.online or node.revoked):
+                    self._identify(now, node.node)
 
     def on_disconnected(self, now: float) -> None:
         """Do not count silence while the bus is down."""
@@ -185,7 +201,7 @@ class Core:
         self.enrolments.renew(now, node)
         self._fleet_state.tell_changed(now)
 
-    def on_broker_users(self, now: float, payload: bytes) -> None:
+    def on_broker_users(self, now: float, payload: bytes | UserListing) -> None:
         """As BrokerUsers.on_response."""
         self.broker_users.on_response(now, payload)
         self._fleet_state.heed_bars()

@@ -19,8 +19,7 @@ from fog_common.wire.clocks import utc
 from fog_common.wire.enrolment import EnrolAnswer, EnrolRefusal, EnrolRequest, Renewal
 from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.state.audit import Audit
-from fog_coordinator.state.broker_users import BrokerGuest
-from fog_coordinator.state.effects import Row, Tables, Tell
+from fog_coordinator.state.effects import BrokerGuest, Row, Tables, Tell
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.operators import Operators
 from fog_coordinator.state.tickets import EnrolTicket, decode_ticket
@@ -241,6 +240,7 @@ class Enrolments:
     def _invite(self, ticket: EnrolTicket) -> None:
         key, fleet = self._key(ticket), self._fleet_state.credentials.fleet
         writes, reads = topics.to_coordinator(fleet, key.user, topics.ENROL), topics.from_coordinator(fleet, CLOUD_SITE, key.user, topics.ENROL)
+        self._fleet_state.broker_users.admit(ticket.node, "node")  # its certificate then works at once
         self._fleet_state.broker_users.invite(key.login, BrokerGuest(key.password, writes=(writes,), reads=(reads,)))
 
     def _dismiss(self, ticket: EnrolTicket) -> None:

@@ -22,7 +22,7 @@ from fog_common.wire import topics
 from fog_common.wire.data_stats import StatsAnswer
 from fog_common.wire.enrolment import EnrolRequest
 from fog_common.wire.logs import LogPiece
-from fog_common.wire.messages import Announce, Control, Goodbye, Heartbeat, Presence, Reply, Request
+from fog_common.wire.messages import Announce, Control, Desired, Goodbye, Heartbeat, Presence, Reply, Request
 from fog_common.wire.parts import MAX_MESSAGE_BYTES, ControlCodec, smallest
 from fog_coordinator.accounts.own_models import believed_models
 from fog_coordinator.accounts.rate_limit import RateLimit
@@ -33,7 +33,7 @@ from fog_coordinator.files.uploads import FilePeer
 from fog_coordinator.lifecycle.revoking import LAST_WORD
 from fog_coordinator.models.results import ResultFiles, result_files
 from fog_coordinator.result_intake import Came, ResultIntake
-from fog_coordinator.state import broker_users
+from fog_coordinator.state import user_directories
 from fog_coordinator.state.effects import Answer, Erase, Tell
 from fog_coordinator.state.effects import Effect as CoreEffect
 from fog_coordinator.state.job_keys import key_holder
@@ -135,8 +135,11 @@ class Exchange:
         topic = topics.from_coordinator(self._fleet, effect.site, effect.node, effect.kind)
         node = self._core.registry.get(effect.node)
         self._codec.connected(smallest(self._max_payload, node.profile.payload_bytes if node is not None else 0))
+        message = effect.message
+        if isinstance(message, Desired) and not message.revoked and (term := self._core.term.told(effect.node)):
+            message = replace(message, term=term)
         try:
-            return [(topic, payload) for payload in self._codec.payloads(effect.message)]
+            return [(topic, payload) for payload in self._codec.payloads(message)]
         except TooLarge as error:
             if (why := self._core.on_unsent(now, effect.node, error.size_bytes, error.limit_bytes)) is not None:
                 self._out.append(Unsent(effect.node, why))
@@ -169,7 +172,7 @@ class Exchange:
                 self._core.on_disconnected(now)
                 self._core.broker_users.on_disconnected()
                 self._letters.disconnected(now)
-            case Received(broker_users.RESPONSES, payload):
+            case Received(user_directories.RESPONSES, payload):
                 self._core.on_broker_users(now, payload)
             case Received(topic, payload):
                 route = topics.parse(topic)
@@ -320,6 +323,10 @@ class Exchange:
             message.node != route.sender or message.node == COORDINATOR
         ):
             raise WireError(f"{type(message).__name__} of {message.node!r} came from {route.sender!r}", "wrong_sender")
+        if isinstance(message, Heartbeat) and message.term and not core.registry.records.lack(message.node):
+            core.term.heard(now, message.node, message.term)
+            if message.term < core.term.told(message.node):  # the number that it confirms is one of an earlier term
+                message = replace(message, desired=0)
         self._hear(now, route, message)
 
     def _hear(self, now: float, route: topics.Route, message: Control) -> None:

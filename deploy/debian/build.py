@@ -66,7 +66,9 @@ PACKAGES: Final = {
     AGENT: Package(("{wheel}[serve,export,tables]", "pillow"), ("fog-agent",), ("fog-agent.service",)),
     TORCH: Package(tuple(name for name in PROJECT["optional-dependencies"]["torch"] if not name.startswith(("torch", "foglearn[")))),
     "foglearn-coordinator": Package(
-        tuple(PROJECT["optional-dependencies"]["coordinator"]), ("fog-coordinator", "fogctl"), ("fog-coordinator.service", "fog-broker.service")
+        tuple(name for extra in ("coordinator", "cluster") for name in PROJECT["optional-dependencies"][extra] if not name.startswith("foglearn[")),
+        ("fog-coordinator", "fogctl"),
+        ("fog-coordinator.service", "fog-broker.service"),
     ),
 }
 

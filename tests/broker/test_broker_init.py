@@ -26,8 +26,9 @@ from fog_common.identity.keyring import Keyring
 from fog_common.program.ports import free_port
 from fog_common.wire import topics
 from fog_coordinator.shell.config import load_config as coordinator_config
-from fog_coordinator.state.broker_users import COMMANDS, RESPONSES, BrokerGuest, BrokerUsers
+from fog_coordinator.state.broker_users import BrokerGuest, BrokerUsers
 from fog_coordinator.state.effects import EffectQueue
+from fog_coordinator.state.user_directories import COMMANDS, RESPONSES
 from fogctl import app as fogctl
 from foglearn.client import Client
 from foglearn.fleet import mosquitto
@@ -111,9 +112,9 @@ def test_a_wrong_password_and_no_password_do_not(lan: Path) -> None:
     with Someone(lan, "device-cam-1.yaml", password="guess") as someone:
         event = someone.connect()
         assert isinstance(event, Disconnected)
-        assert "Not authorized" in event.why
+        assert event.refused is True
     broker = yaml.safe_load((lan / "device-cam-1.yaml").read_text())["broker"]
-    nobody = Settings(broker=BrokerConfig(port=broker["port"], tls_ca=str(lan / "ca.crt")))
+    nobody = Settings(broker=BrokerConfig(hosts=broker.get("hosts", ()), port=broker["port"], tls_ca=str(lan / "ca.crt")))
     with pytest.raises(Refused, match="refuses user"), Client(nobody, timeout_s=5.0):
         pass
 
@@ -450,7 +451,7 @@ def test_a_guest_has_its_own_two_topics_until_it_is_dismissed(lan: Path) -> None
             restarted.settle()
         assert isinstance(guest.events.get(timeout=10), Disconnected)
     with Someone(lan, "device-cam-1.yaml", **access) as again:
-        assert "Not authorized" in again.connect().why
+        assert again.connect().refused is True
 
 
 def test_a_user_with_a_password_does_not_take_an_access_list_for_a_bar(lan: Path) -> None:
@@ -484,12 +485,12 @@ def test_a_barred_user_is_kicked_and_has_no_topic_until_the_bar_is_lifted(lan: P
         manager.users.bar(user)
         manager.settle()
         assert isinstance(barred.events.get(timeout=10), Disconnected)
-        assert "intruder" not in (lan / "mosquitto/users.json").read_text()
+        assert "intruder" not in manager.users._marks
     with Manager(lan) as manager, Someone(lan, file) as barred, Someone(lan, "agent-pi-1.yaml") as node:
         manager.settle()  # a coordinator without its journal lifts no bar
         node.connect(said, own)
         event = barred.connect(inbox)
-        assert "Not authorized" in event.why if user == "cam-1" else event.refused == (inbox,)
+        assert event.refused is True if user == "cam-1" else event.refused == (inbox,)
         barred.publish(said)
         barred.bus.close()
         node.publish(own)

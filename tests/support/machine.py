@@ -21,7 +21,7 @@ from fog_common.wire import messages, topics
 from fog_common.wire.api.verbs import EnrolNodes, Question
 from fog_common.wire.enrolment import EnrolAnswer
 from fog_common.wire.messages import Announce, Control, Heartbeat, Profile, Reply, Request
-from fog_coordinator.shell import app, service
+from fog_coordinator.shell import app, process, service
 from fog_coordinator.shell.config import CoordinatorConfig
 from foglearn.client import Signer
 from foglearn.fleet.identities import Identities
@@ -44,7 +44,7 @@ class Machine:
         self.service: Any = None
         patch.setattr(service, "time", SimpleNamespace(time=lambda: self.now + self.wrong_s, monotonic=lambda: self.now))
         patch.setattr(service.Service, "run", lambda built: setattr(self, "service", built))
-        patch.setattr(app, "MqttBus", lambda *_, **__: self)
+        patch.setattr(process, "MqttBus", lambda *_, **__: self)
         patch.setattr(app, "stop_on_signals", lambda _: None)
         patch.setattr(app, "log_to_stderr", lambda *_: None)
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
 from unittest import mock
+from unittest.mock import MagicMock
 
 import msgspec.inspect as kinds
 import pytest
@@ -227,6 +228,7 @@ def simulated(operator: Operator) -> None:
     Path("cell.yaml").write_text("cell: {scheduler: {blocks: 2}}\n")
     operator.type("sim digits.yaml --nodes 3 --links cell.yaml --set participation.grants=true --set participation.count=2")
     operator.type("sim digits.yaml --nodes 2 --seeds 2", deep=False)
+    operator.type("sweep digits.yaml --nodes 2 --grid train.lr=0.01,0.1")
     operator.connect(world := Operated(backend=_backend))
     world.wait(3.0)
     fleet = mock.MagicMock(site_brokers={}, taps={"cloud": SimpleNamespace(bytes={"to": 1}, strays=0)})
@@ -253,6 +255,9 @@ def local(operator: Operator) -> None:
     patch.setattr("fogctl.verbs.doctor.machine", lambda: [Check("python", "ok", "3")])
     patch.setattr("fogctl.verbs.doctor.fleet", lambda _: [])
     patch.setattr("fog_agent.check._broker", lambda _: "answers")
+    patch.setattr("fog_coordinator.shell.migrate.is_postgresql", lambda _: True)
+    patch.setattr("fog_coordinator.shell.migrate.Lease", MagicMock())
+    Path("shared.yaml").write_text(f"journal: sqlite:///shared.sqlite\nstore: {{url: {Path.cwd()}}}\n")
     operator.type("validate digits.yaml", "methods list", "methods show fedavg", "models list", "models show lenet5", "doctor")
     operator.type("examples bundled", "docs", "docs tls", "new mine --template sklearn", "paper list", "paper run fcddt-table4")
     for name, run in {
@@ -260,6 +265,7 @@ def local(operator: Operator) -> None:
         "fog-agent ledger": lambda: agent.main(["ledger", "--config", "budget.yaml", "--create", "gait", "--json"]),
         "fog-coordinator check": lambda: coordinator._run(["check", "--state-dir", "coordinator", "--json"]),
         "fog-coordinator backup": lambda: coordinator._run(["backup", "fleet.tgz", "--state-dir", "coordinator", "--json"]),
+        "fog-coordinator migrate": lambda: coordinator._run(["migrate", "--config", "shared.yaml", "--state-dir", "coordinator", "--json"]),
         "fog-coordinator restore": lambda: coordinator._run(["restore", "fleet.tgz", "--state-dir", "restored", "--state-only", "--json"]),
     }.items():
         operator.add(name, set(value_keys(operator.data(run, name))))

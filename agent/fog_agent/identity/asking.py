@@ -42,6 +42,8 @@ REFUSALS: Final[dict[EnrolRefusal, str]] = {
 @contextlib.contextmanager
 def one_time_broker(invitation: Invitation) -> Iterator[BrokerConfig]:
     """Access as the one-time user, which trusts only a certificate that the line's CA has issued to a broker. Refused, Unreachable."""
+    *others, last = invitation.host.split(",")
+    invitation = replace(invitation, host=next((host for host in others if _answers(host, invitation.password_port)), last))
     certificate = _certificate_at(invitation.host, invitation.password_port)
     if signed_kind(certificate, invitation.ca_key) != "broker":
         raise Refused(
@@ -53,6 +55,13 @@ def one_time_broker(invitation: Invitation) -> Iterator[BrokerConfig]:
         pinned.write(certificate_text(certificate))
         pinned.flush()
         yield BrokerConfig(invitation.host, invitation.password_port, invitation.key.login, invitation.key.password, tls_ca=pinned.name)
+
+
+def _answers(host: str, port: int) -> bool:
+    try:
+        return bool(_certificate_at(host, port))
+    except Unreachable:
+        return False
 
 
 def _reach(host: str, port: int) -> socket.socket:
@@ -77,7 +86,7 @@ class Asking:
     """One connection, as a context manager. user, site: of the inbox at that broker."""
 
     def __init__(self, invitation: Invitation, key: PrivateKey, broker: BrokerConfig, user: str, site: str) -> None:
-        self._invitation, self._key, self._user, self._where = invitation, key, user, f"{broker.host}:{broker.port}"
+        self._invitation, self._key, self._user, self._where = invitation, key, user, broker.where
         self._request = EnrolRequest(invitation.node, invitation.key.user, site, point_of(key.public_key()))
         self._events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
         self._bus = MqttBus(broker, f"{invitation.node}_join", self._events.put)

@@ -114,8 +114,9 @@ def _settings(invitation: Invitation, answer: EnrolAnswer, stem: str, broker: di
     """The keys that enrolment decides. broker: the present section."""
     names = _names(stem)
     if not keep_broker:
-        broker = {key: value for key, value in broker.items() if key not in PASSWORD_KEYS}
-        broker |= {"host": invitation.host, "port": invitation.port, "tls_ca": names["ca"], "tls_cert": names["certificate"], "tls_key": names["key"]}
+        broker = {key: value for key, value in broker.items() if key not in (*PASSWORD_KEYS, "host", "hosts")}
+        broker |= {"hosts": invitation.host.split(",")} if "," in invitation.host else {"host": invitation.host}
+        broker |= {"port": invitation.port, "tls_ca": names["ca"], "tls_cert": names["certificate"], "tls_key": names["key"]}
     if answer.insecure:
         broker = {**broker, "insecure": True}
     return {"node": invitation.node, "tier": answer.tier, "site": answer.site, "fleet": invitation.fleet, "broker": broker, "identity": names}

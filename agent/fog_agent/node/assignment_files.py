@@ -1,4 +1,4 @@
-"""The folder `assignments` of the agent's state: one file for the table of each job, and one for the ends of jobs.
+"""The folder `assignments` of the agent's state: one file for the table of each job, one for the ends of jobs, and one for the coordinator's term.
 
 A file is the BLAKE3 of its body, and then the body: msgpack of `_Body`. The tables must come back exactly as they were signed, which JSON
 does not promise. Each job has a file of its own, so that the node can forget a job on a full disk.
@@ -22,11 +22,13 @@ from fog_common.ids import is_id
 from fog_common.program.durable import sync_folder, write_durably
 from fog_common.wire.held import JobEnd
 from fog_common.wire.messages import DesiredJob
+from fog_common.wire.types import Whole
 
 log = logging.getLogger(__name__)
 
 ENDS: Final = "jobs.ended"
-"""No job has this name."""
+TERM: Final = "coordinator.term"
+"""No job has these names."""
 DIGEST_BYTES: Final = 32
 
 
@@ -48,7 +50,7 @@ class AssignmentFiles:
         except OSError:
             return Stored()
         tables = tuple(table for job in jobs if (table := self._read(job, DesiredJob)) is not None)
-        return Stored(tables, self._read(ENDS, tuple[JobEnd, ...]) or ())
+        return Stored(tables, self._read(ENDS, tuple[JobEnd, ...]) or (), self._read(TERM, Whole) or 0)
 
     def write_table(self, job: str, table: DesiredJob | None) -> str:
         """None deletes it. Returns why that has failed; '' once it is durable."""
@@ -57,6 +59,10 @@ class AssignmentFiles:
     def write_ends(self, ends: tuple[JobEnd, ...]) -> str:
         """Returns as `write_table`."""
         return self._write(ENDS, ends)
+
+    def write_term(self, term: int) -> None:
+        if why := self._write(TERM, term):
+            log.warning("the coordinator's term cannot be stored, and holds until this agent ends error=%s", why)
 
     def _read(self, name: str, type: Any) -> Any:
         path = self._folder / name

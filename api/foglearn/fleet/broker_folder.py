@@ -1,4 +1,4 @@
-"""The folder of `fogctl broker init`: mosquitto's files, the fleet's CA, and a configuration for each user that is named there.
+"""The folder of `fogctl broker init`: the broker's files, the fleet's CA, and a configuration for each user that is named there.
 
 A later run keeps all keys, passwords and ports and the fleet's name, and restores nobody who was removed from the coordinator's file. It gives a
 folder with plain text the listeners with TLS beside the plain one.
@@ -14,13 +14,15 @@ from typing import Any, Final, Literal
 
 import yaml
 
+from fog_common import config
 from fog_common.editing import flowing, replaced
 from fog_common.errors import ConfigError
 from fog_common.identity.roles import HolderKind
 from fog_common.ids import COORDINATOR
 from fog_common.program.credentials import write_whole
 from fog_common.program.ports import HOST
-from foglearn.fleet import mosquitto, roster, site_folder
+from fog_coordinator.shell.config import RabbitMQConfig
+from foglearn.fleet import mosquitto, rabbitmq, roster, site_folder
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.identities import CA_FILE, CA_KEY_FILE, Identities, check_clock
 from foglearn.fleet.mosquitto import Listeners
@@ -63,6 +65,12 @@ def fleet_in(folder: Path) -> str | None:
     return next((str(content["fleet"]) for content in contents if "fleet" in content), None)
 
 
+def cluster_in(folder: Path) -> list[str]:
+    """The RabbitMQ nodes of earlier runs; [] for mosquitto."""
+    content = _content(folder / COORDINATOR_FILE) if (folder / COORDINATOR_FILE).exists() else {}
+    return list(content.get("broker", {}).get("hosts", ())) if content.get("rabbitmq") else []
+
+
 def members_in(folder: Path) -> list[Member]:
     """Operators, nodes and devices of earlier runs, by their files in the folder. An operator whom the coordinator's file does not admit has no role."""
     file, members = folder / COORDINATOR_FILE, []
@@ -90,17 +98,23 @@ def write(
     password_port: int = 0,
     addresses: Sequence[str] = (),
     sites: Mapping[str, str] = {},
+    hosts: Sequence[str] = (),
 ) -> dict[str, Any]:
     """Write all files; returns the data of --json. ConfigError, before any file is written, for names or ports that clash, or another fleet's folder.
 
     addresses: further names of the broker's machine, for its certificate; new files name the first one. sites: site -> where its own
-    broker listens, as `listen`.
+    broker listens, as `listen`. hosts: the nodes of a RabbitMQ cluster in place of mosquitto; of `listen`, only the port counts then.
     """
     folder = folder.expanduser().resolve()
     if (own := fleet_in(folder)) not in (None, fleet):
         raise ConfigError(f"--fleet {fleet}: {folder} belongs to the fleet {own}; leave --fleet out, or give the new fleet a folder of its own")
     conf = folder / "mosquitto.conf"
     earlier = Listeners.of(conf.read_text(encoding="utf-8")) if conf.exists() else Listeners("")
+    if cluster_in(folder):
+        if not hosts:
+            raise ConfigError(f"{folder} is set up for RabbitMQ; leave --listen out")
+        known_ports = _content(folder / COORDINATOR_FILE)
+        earlier = Listeners("", known_ports["broker"].get("port", 0), known_ports.get("password_port", 0))
     listeners = _listeners(earlier, listen, plain, password_port)
     if not addresses and earlier.host == listeners.host and (folder / COORDINATOR_FILE).exists():
         addresses = [_content(folder / COORDINATOR_FILE).get("broker", {}).get("host", HOST)]
@@ -111,6 +125,10 @@ def write(
     bridged = site_folder.sites_in(folder) | {site: site_folder.listeners_at(text) for site, text in sites.items()}
     if bridged and not listeners.certificates:
         raise ConfigError("--site: a bridge needs TLS; leave --insecure out")
+    if hosts and (bridged or listeners.plain):
+        raise ConfigError(
+            "--rabbitmq: the cluster has neither bridges to sites nor a listener without TLS; close that first (--close-plain), and give no --site"
+        )
     folder.mkdir(parents=True, exist_ok=True)
     users, is_new = _Users(folder, fleet, addresses[0], listeners), not (folder / COORDINATOR_FILE).exists()
     new = [member for member in members if not users.has(member)]
@@ -126,17 +144,21 @@ def write(
     operators, devices = ([member.name for member in everybody if member.kind == kind] for kind in ("operator", "device"))
     _for_broker(folder / "passwords", mosquitto.password_file(users.passwords))
     rights = mosquitto.access_list(fleet, operators, [*devices, *removed])  # a user without rules would have a node's rights
-    _for_broker(folder / "acl", rights + "".join(mosquitto.bridge_rights(fleet, site, sorted(bridged)) for site in sorted(bridged)))
     plugin = mosquitto.find_plugin(find_mosquitto())
-    if listeners.certificates:
-        _write_tls(Identities(folder, fleet), addresses)
-    _for_broker(conf, mosquitto.configuration(listeners, str(folder), plugin, mosquitto.BRIDGED_QUOTAS if bridged else mosquitto.QUOTAS))
+    if hosts:
+        rabbitmq.write(Identities(folder, fleet), fleet, hosts, listeners, users.use_cluster(everybody, hosts), addresses)
+    else:
+        if listeners.certificates:
+            _write_tls(Identities(folder, fleet), addresses)
+        _for_broker(folder / "acl", rights + "".join(mosquitto.bridge_rights(fleet, site, sorted(bridged)) for site in sorted(bridged)))
+        _for_broker(conf, mosquitto.configuration(listeners, str(folder), plugin, mosquitto.BRIDGED_QUOTAS if bridged else mosquitto.QUOTAS))
     address, port = f"[{addresses[0]}]" if ":" in addresses[0] else addresses[0], listeners.plain if plain == "open" else listeners.certificates
     for site, at in bridged.items():
         passwords = {each.name: users.passwords[each.name] for each in everybody if (each.kind, each.site) == ("device", site) and users.has(each)}
         site_folder.write(Identities(folder, fleet), site, at, f"{addresses[0]}:{listeners.certificates}", rights, passwords)
     return {
         "sites": [{"site": site, "host": own.host, "folder": str(site_folder.path(folder, site))} for site, own in bridged.items()],
+        "rabbitmq": [{"host": host, "folder": str(rabbitmq.path(folder, host))} for host in hosts],
         "folder": str(folder),
         "conf": str(conf),
         "broker": f"{address}:{port}",
@@ -151,7 +173,7 @@ def write(
         "upgraded": [member.name for member in upgraded],
         "unrecorded": unrecorded,
         "removed": removed,
-        "missing_plugin": plugin if listeners.certificates and not Path(plugin).exists() else "",
+        "missing_plugin": plugin if listeners.certificates and not hosts and not Path(plugin).exists() else "",
     }
 
 
@@ -231,6 +253,21 @@ class _Users:
             elif "tls_cert" in broker and member.kind != "node":  # a node may still run jobs that are not sealed
                 self._change(member, {"broker": broker})
         self.passwords = {each.name: self.passwords[each.name] for each in members if each.kind == "device" and each.name in self.passwords}
+
+    def use_cluster(self, members: list[Member], hosts: Sequence[str]) -> RabbitMQConfig:
+        """Point all files at the cluster. Returns the coordinator's access to its management API."""
+        hashes = {}
+        for member in members:
+            broker = _content(self._folder / member.file).get("broker", {})
+            broker.pop("host", None)
+            port = self._listeners.passwords if member.kind == "device" else self._listeners.certificates
+            self._change(member, {"broker": {"hosts": [], **broker} | {"hosts": list(hosts), "port": port}})
+            if member.kind == "device" and "password" in broker:
+                hashes[member.name] = rabbitmq.hashed(member.name, broker["password"])
+        section = _content(self._folder / COORDINATOR_FILE).get("rabbitmq") or {"password": mosquitto.password()}
+        section["password_hashes"] = section.get("password_hashes", {}) | hashes
+        self._change(Member(COORDINATOR, "coordinator"), {"dynamic_security": False, "password_port": self._listeners.passwords, "rabbitmq": section})
+        return config.convert(section, RabbitMQConfig, key="rabbitmq")
 
     def _change(self, member: Member, sections: dict[str, Any]) -> None:
         file = self._folder / member.file

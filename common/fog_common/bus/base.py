@@ -7,8 +7,9 @@ from dataclasses import dataclass
 from typing import Annotated, Protocol
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
-from fog_common.program.broker import misplaced
+from fog_common.program.broker import endpoint, misplaced
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +117,18 @@ class BrokerConfig(Struct, frozen=True, forbid_unknown_fields=True):
     max_payload_bytes: int = 0
     """The largest message to send, for brokers that do not announce their limit, such as AWS IoT Core with 128 KB. `0` uses the limit that the
     broker announces."""
+    hosts: Annotated[tuple[str, ...], Meta(max_length=16)] = ()
+    """The nodes of a broker cluster, in place of `host`, each as `HOST` or `HOST:PORT`. A client connects to one at random, and moves to the next
+    when that one fails."""
+
+    @property
+    def endpoints(self) -> list[BrokerConfig]:
+        """The access to each node of the cluster, or to the single broker."""
+        return [replace(self, host=host, port=port, hosts=()) for host, port in (endpoint(each, self.port) for each in self.hosts)] or [self]
+
+    @property
+    def where(self) -> str:
+        return ", ".join(f"{each.host}:{each.port}" for each in self.endpoints)
 
     @property
     def has_tls(self) -> bool:
@@ -130,10 +143,12 @@ class BrokerConfig(Struct, frozen=True, forbid_unknown_fields=True):
 
     def __repr__(self) -> str:
         """Without the password: what is printed may end in a log."""
-        return f"{type(self).__name__}({self.username or self.tls_cert or 'nobody'} at {self.host}:{self.port})"
+        return f"{type(self).__name__}({self.username or self.tls_cert or 'nobody'} at {self.where})"
 
     def __post_init__(self) -> None:
         if why := misplaced(self.host):
             raise ValueError(f"host: {why}")
+        for each in self.hosts:
+            endpoint(each, self.port)
         if self.tls_cert and not self.has_tls:
             raise ValueError("tls_cert: it needs TLS; name the broker's CA (tls_ca), or set `tls: true`")

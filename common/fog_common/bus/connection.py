@@ -63,6 +63,8 @@ class ConnectionEnd(NamedTuple):
     credentials: bool = False
     revoked: bool = False
     """See Disconnected.revoked."""
+    login: bool = False
+    """The user was refused, as it will be by the other nodes of a cluster; RabbitMQ takes 3 s for each refusal."""
 
 
 @dataclass(slots=True)
@@ -104,7 +106,17 @@ class Leave:
 class MqttConnection:
     """One connection, from the attempt to its end. Runs on the bus's thread only, except for `send_here`."""
 
-    def __init__(self, options: ConnectionOptions, line: BusLine, leave: Leave, version: MQTTProtocolVersion) -> None:
+    def __init__(
+        self,
+        options: ConnectionOptions,
+        line: BusLine,
+        leave: Leave,
+        version: MQTTProtocolVersion,
+        endpoint: BrokerConfig | None = None,
+        reach_s: float | None = None,
+    ) -> None:
+        """endpoint: one of a cluster. reach_s: a shorter timeout of TCP."""
+        self._config, self._reach_s = endpoint or options.config, reach_s
         self._options, self._line, self._leave, self.version = options, line, leave, version
         self.answered_connect = False
         self.up_at = 0.0
@@ -115,7 +127,7 @@ class MqttConnection:
         self._deaf = False
         self._unacknowledged: deque[tuple[paho.MQTTMessageInfo, Queued]] = deque()
         self._close_by = 0.0
-        self._where = f"{options.config.host}:{options.config.port}"
+        self._where = self._config.where
         self._client = self._make()
         self._turn = threading.Lock()
         """The bus's thread holds it except while it polls."""
@@ -142,7 +154,7 @@ class MqttConnection:
         return self._client.hung_up
 
     def _make(self) -> PlainClient:
-        options, config = self._options, self._options.config
+        options, config = self._options, self._config
         client = client_class()(
             CallbackAPIVersion.VERSION2,
             client_id=options.client_id,
@@ -155,7 +167,7 @@ class MqttConnection:
             client.username_pw_set(config.username, options.password)
         if (will := options.will) is not None:
             client.will_set(will.topic, will.payload, will.qos, will.retain)
-        client.connect_timeout = CONNECT_S
+        client.connect_timeout = self._reach_s or CONNECT_S
         client.on_connect = self._on_connect
         client.on_disconnect = self._on_disconnect
         client.on_message = self._on_message
@@ -167,7 +179,7 @@ class MqttConnection:
 
     def run(self) -> ConnectionEnd | None:
         """Run until the connection ends; None if this side closed it."""
-        config, client = self._options.config, self._client
+        config, client = self._config, self._client
         properties = None
         if self.version == V5:
             properties = Properties(PacketTypes.CONNECT)  # type: ignore[no-untyped-call]
@@ -203,7 +215,7 @@ class MqttConnection:
             if self.answered_connect and self._end is None:
                 self._renew()
             if self._deaf and now >= self.up_at + DEAF_S:
-                self._ended(ConnectionEnd("lost", f"{self._where} refuses {self._options.config.login} every subscription"))
+                self._ended(ConnectionEnd("lost", f"{self._where} refuses {self._config.login} every subscription"))
             if client.want_write():
                 client.loop_write()
             more = self.up_at > 0 and not client.want_write() and self._feed()
@@ -249,7 +261,7 @@ class MqttConnection:
 
     def _lost(self) -> ConnectionEnd:
         """The end of a connection that the broker closed without a reason (mosquitto 2.0 gives none even under MQTT 5)."""
-        if words := refusal(self._client.fault, self._options.config):
+        if words := refusal(self._client.fault, self._config):
             # only here, after the handshake: anybody on the way could forge an alert during it
             return ConnectionEnd("refused", f"{self._where} {words}", credentials=True, revoked=says_revoked(self._client.fault))
         if not self.answered_connect:
@@ -260,7 +272,7 @@ class MqttConnection:
 
     def _unanswered(self, what: str) -> ConnectionEnd:
         """The end of a connection without a CONNACK."""
-        if not self._options.config.has_tls and speaks_tls(self._options.config, CONNECT_S / 4):
+        if not self._config.has_tls and speaks_tls(self._config, CONNECT_S / 4):
             hint = "speaks TLS: name its CA file (broker.tls_ca), or the port of its listener without TLS"
             return ConnectionEnd("refused", f"{self._where} {hint}")
         return ConnectionEnd("refused", f"{self._where} {what}", True)
@@ -287,7 +299,7 @@ class MqttConnection:
                 line.publish(seat.topic, seat.claim, 1, False)
             refused = tuple(name for name in subscriptions.refused if seat is None or name != seat.topic)
             self._deaf = subscriptions.barred
-            barred = self._deaf and bool(self._options.config.tls_cert)  # a barred password is refused at the login
+            barred = self._deaf and bool(self._config.tls_cert)  # a barred password is refused at the login
             line.emit(Connected(0 if line.max_payload == MQTT_MAX_PAYLOAD else line.max_payload, refused, barred))
 
     def _feed(self) -> bool:
@@ -337,22 +349,22 @@ class MqttConnection:
                 self._ended(ConnectionEnd("refused", f"{self._where} refuses {'MQTT 5' if self.version == V5 else 'MQTT 3.1.1'}", True))
             else:
                 denied = str(reason) in ("Not authorized", "Bad user name or password")
-                hint = "; check broker.username and broker.password" if denied and not options.config.tls_cert else ""
-                self._ended(ConnectionEnd("refused", f"{self._where} refuses {options.config.login}: {reason}{hint}", credentials=denied))
+                hint = "; check broker.username and broker.password" if denied and not self._config.tls_cert else ""
+                self._ended(ConnectionEnd("refused", f"{self._where} refuses {self._config.login}: {reason}{hint}", credentials=denied, login=denied))
             return
         self.answered_connect = True
         if options.seat is not None:
             options.seat.opened()
-        self._client.adopt_keepalive(getattr(properties, "ServerKeepAlive", options.config.keepalive_s))
+        self._client.adopt_keepalive(getattr(properties, "ServerKeepAlive", self._config.keepalive_s))
         self._window = max(1, min(WINDOW, getattr(properties, "ReceiveMaximum", WINDOW)))
-        line.max_payload = payload_limit(options.config, getattr(properties, "MaximumPacketSize", None))
+        line.max_payload = payload_limit(self._config, getattr(properties, "MaximumPacketSize", None))
         line.renew()
 
     def _on_subscribe(self, client: paho.Client, userdata: Any, mid: int, reasons: list[ReasonCode], properties: Any) -> None:
         refusals = [str(reason) == "Not authorized" if reason.is_failure else None for reason in reasons]
         refused = self._subscriptions.answered(mid, refusals, time.monotonic())
         for name in refused:
-            log.error("the broker refuses %s the subscription %s; check its access list", self._options.config.login, name)
+            log.error("the broker refuses %s the subscription %s; check its access list", self._config.login, name)
         if refused and self.up_at:  # before that, Connected carries the refused filters
             self._line.emit(Denied(tuple(refused)))
         self._renew()  # Connected precedes the retained messages of the same read
@@ -376,7 +388,10 @@ class MqttConnection:
     def _on_publish(self, client: paho.Client, userdata: Any, mid: int, reason: ReasonCode, properties: Any) -> None:
         if reason.is_failure:
             topic = next((letter.topic for info, letter in self._unacknowledged if info.mid == mid), "?")
-            log.error("the broker refuses the message on %s: %s; check its access list", topic, reason)
+            if str(reason) == "Not authorized":
+                log.error("the broker refuses the message on %s: %s; check its access list", topic, reason)
+            else:
+                log.warning("the broker could not deliver the message on %s: %s; it may be overloaded, or have a node that is down", topic, reason)
 
     def _on_disconnect(self, client: paho.Client, userdata: Any, flags: Any, reason: ReasonCode, properties: Any) -> None:
         if getattr(flags, "is_disconnect_packet_from_server", False):

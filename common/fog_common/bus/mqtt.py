@@ -3,6 +3,7 @@
 The thread owns the connection; other threads put messages into a bounded queue and ring. Every attempt makes a new paho
 client, so that no state carries over: sessions are clean, subscriptions are renewed, waiting messages lie in our queue.
 Client ids are random, and new ones after the broker closed a connection: nobody can keep a client away by presenting its id.
+All nodes of a cluster are tried before the bus waits, or reports that it cannot connect.
 MQTT 5 is tried first, 3.1.1 when the broker does not speak it. A handler's exception never ends the thread.
 """
 
@@ -12,6 +13,8 @@ import logging
 import secrets
 import threading
 import time
+from collections import deque
+from typing import Final
 
 from fog_common.bus.access import payload_limit
 from fog_common.bus.backoff import Backoff
@@ -21,6 +24,9 @@ from fog_common.bus.line import BusLine, SoleSeat
 from fog_common.bus.sendqueue import MAX_BYTES, MAX_CONTROL, SendQueue
 
 log = logging.getLogger(__name__)
+
+FAILOVER_S: Final = 2.0
+"""Time that a node of a cluster gets to accept TCP before the next is tried. If none does, each gets the full time: the link may be slow."""
 
 
 class MqttBus:
@@ -123,8 +129,14 @@ class MqttBus:
 
     def _run(self) -> None:
         version, up = V5, False
+        endpoints = deque(self._options.config.endpoints)
+        endpoints.rotate(secrets.randbelow(len(endpoints)))
+        failures: list[ConnectionEnd] = []  # of the endpoints that were tried since the last wait
+        hurried = len(endpoints) > 1
         while not self.leave.asked.is_set():
-            connection = self._connection = MqttConnection(self._options, self.line, self.leave, version)
+            connection = self._connection = MqttConnection(
+                self._options, self.line, self.leave, version, endpoints[0], FAILOVER_S if hurried else None
+            )
             try:
                 end = connection.run()
             except Exception as error:  # a bug, here or in paho, must not end the thread
@@ -142,6 +154,14 @@ class MqttBus:
                 version = V5  # the broker may be another one by now
             if connection.hung_up:  # perhaps another client presented this id
                 self._options.renew_id()
+            endpoints.rotate()
+            if not up:
+                failures.append(end)
+                if len(failures) < len(endpoints) and not end.login:
+                    log.info("%s; trying the next node of the broker", end.why)
+                    continue
+                end = max(failures, key=lambda each: (each.revoked, each.credentials, each.ending == "refused"))
+            failures, hurried = [], up and len(endpoints) > 1
             stood_s, up = time.monotonic() - connection.up_at if up else 0.0, False
             wait_s = self._backoff.wait_s(end.ending, stood_s)
             log.warning("%s: %s; next attempt in %.1f s", f"connection lost after {stood_s:.0f} s" if stood_s else "no connection", end.why, wait_s)

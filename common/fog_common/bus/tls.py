@@ -31,9 +31,9 @@ _ALERTS: Final = {
 
 def check_plain_text(config: BrokerConfig) -> None:
     """ConfigError for a connection without TLS beyond loopback that the configuration does not allow."""
-    if not (config.has_tls or config.insecure or is_loopback(config.host)):
+    if not (config.has_tls or config.insecure or all(is_loopback(each.host) for each in config.endpoints)):
         raise ConfigError(
-            f"broker: {config.host}:{config.port} would be reached in plain text, which the network can read and change; use TLS (see `fogctl "
+            f"broker: {config.where} would be reached in plain text, which the network can read and change; use TLS (see `fogctl "
             "docs tls`), or allow it with `insecure: true` under `broker:` in the configuration file"
         )
 

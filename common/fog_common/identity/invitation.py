@@ -56,7 +56,8 @@ class Invitation(Struct, frozen=True, array_like=True):
 
     node: Id
     fleet: Id
-    host: Annotated[str, Meta(max_length=255)]
+    host: Annotated[str, Meta(max_length=4096)]
+    """The nodes of a cluster are separated by commas."""
     port: Annotated[int, Meta(ge=1, le=65_535)]
     """Of the listener for certificates."""
     password_port: Annotated[int, Meta(ge=0, le=65_535)]

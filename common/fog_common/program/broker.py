@@ -27,6 +27,13 @@ def address(text: str, tls: bool = False) -> tuple[str, int]:
     return found[1], found[2] or (8883 if tls else 1883)
 
 
+def endpoint(text: str, port: int) -> tuple[str, int]:
+    """'host' or 'host:port' -> (host, its port or else `port`). ValueError for anything else."""
+    if (found := _parts(text)) is None or found[0]:
+        raise ValueError(f"hosts: expected HOST or HOST:PORT, such as 192.168.1.10, got {without_password(text)!r}")
+    return found[1], found[2] or port
+
+
 def misplaced(host: str) -> str:
     """Why `broker.host` is not a name or an address alone, with what to write instead; '' if it is."""
     found = _parts(host)

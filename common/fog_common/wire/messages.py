@@ -229,6 +229,8 @@ class Heartbeat(Struct, frozen=True, tag="Heartbeat"):
     held: Annotated[tuple[HeldJob, ...], Meta(max_length=FEW)] = ()
     """Tables on the node's disk whose jobs are not among `workers`."""
     ledgers: LedgerStates | UnsetType = UNSET
+    term: Whole | UnsetType = UNSET
+    """The highest that the agent has obeyed."""
 
 
 class Goodbye(Struct, frozen=True, tag="Goodbye"):
@@ -349,6 +351,8 @@ class Desired(Struct, frozen=True, tag="Desired"):
     """Ends of jobs of which the node has a worker or a table. It stores them."""
     revoked: bool = False
     """The node is revoked, and stops serving."""
+    term: Whole | UnsetType = UNSET
+    """An agent ignores a lower term than it has obeyed. UNSET: the coordinator is older than terms, and only the nonce counts."""
 
 
 class Probe(Struct, frozen=True, tag="Probe"):

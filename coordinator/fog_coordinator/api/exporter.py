@@ -125,7 +125,7 @@ class Exporter:
         samples["fog_build_info"] = [((core.version or "unknown",), 1.0)]
         samples["fog_broker_up"] = [((), float(connected))]
         samples["fog_coordinator_clock_timestamp_seconds"] = [((), core.wall.at(now))]
-        samples["fog_coordinator_storage_up"] = [((), float(not core.storage.problem))]
+        samples["fog_coordinator_storage_up"] = [((), float(not core.storage_problems))]
         with suppress(OSError):
             samples["fog_coordinator_disk_free_bytes"] = [((), float(core.files.store.free_bytes()))]
         if core.started_at is not None:

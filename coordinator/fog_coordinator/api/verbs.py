@@ -195,8 +195,8 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
             body = JobList(now=now, jobs=listed)
         case ReadJob():
             body = status.status(core, now, _job(core, question.job), question.after)
-            if core.storage.problem and body.state not in ENDED:
-                body = replace(body, problems=(core.storage.problem, *body.problems))
+            if core.storage_problems and body.state not in ENDED:
+                body = replace(body, problems=(*core.storage_problems, *body.problems))
         case CancelJob(keep=False) if core.adoption.dismiss(question.job):
             body = JobNow(job=question.job, state=CANCELLED)
         case CancelJob():
@@ -225,7 +225,7 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
             file = StoredFile(question.digest, question.size_bytes)
             body = core.files.receive(now, FilePeer(user, question.session), file, core.callers.holder(user, id))
         case ReadUpload():
-            body = core.files.uploads.state(now, FilePeer(user, question.session), question.digest)
+            body = core.files.upload_state(now, FilePeer(user, question.session), question.digest)
         case ListModels():
             body = models.listed(core, now, question.model)
         case ReadModel():
@@ -300,10 +300,10 @@ def _ping(core: Core, now: float, user: str) -> Pong:
         unknown=tuple(f"{node.node} {text}" for node in core.registry for text in core.adoption.unknown(node)),
         open=tuple(name for name, there in (("nodes", not core.registry.records.open), ("operators", not core.operators.open)) if not there),
         clocks={node.node: round(lead_s, 1) for node in core.registry if (lead_s := clock_lead_s(core, node)) is not None},
-        disk=core.storage.problem,
+        disk=next(iter(core.storage_problems), ""),
         role=core.operators.role(user),
         troubles=(
-            *filter(None, [core.storage.problem]),
+            *core.storage_problems,
             *core.aside,
             *core.broker_users.troubles(now),
             *core.files.troubles(),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from fog_common.errors import FogError, WireError
 from fog_common.files.check import DigestCheck
@@ -88,12 +88,22 @@ NOT_NAMED: Final = "file_not_named"
 """Reason for which a query is dropped. Honest nodes meet it, too, while a new Desired is on its way."""
 
 
+class Sharing(Protocol):
+    """The state of the store that coordinators share; see fog_coordinator.shell.shared_files."""
+
+    problem: str
+    damaged: frozenset[str]
+
+    def is_shared(self, digest: str) -> bool: ...
+
+
 class Holdings:
     def __init__(self, store: FileStore, named: Callable[[str], FileGrant], out: EffectQueue, credentials: Credentials = Credentials()) -> None:
         """named: node -> the files that its last Desired names."""
         self.store, self._named, self._out, self._credentials = store, named, out, credentials
         self.claims: list[Callable[[], Iterable[str]]] = []
         """Each gives digests of files that must stay."""
+        self.sharing: Sharing | None = None
         self.sender = PieceSender()
         self.uploads = Uploads(store)
         self._scrubber = Scrubber(store)
@@ -107,9 +117,21 @@ class Holdings:
         """Whether the file is here, and not known to be damaged."""
         return self.store.size(file.digest) == file.size_bytes and file.digest not in self._scrubber.damaged
 
+    @property
+    def problem(self) -> str:
+        """Why no file can be added now; '' if one can."""
+        problem = self.sharing.problem if self.sharing is not None else ""
+        return problem and f"{problem}; until then jobs keep running, and their results wait"
+
     def troubles(self) -> list[str]:
         """For a person."""
-        return [f"files/{digest} in the coordinator's state folder is damaged: restore it from a backup" for digest in sorted(self._scrubber.damaged)]
+        uncopied = self.sharing.damaged if self.sharing is not None else ()
+        return [
+            f"files/{digest} in the coordinator's state folder is damaged: restore it from a backup" for digest in sorted(self._scrubber.damaged)
+        ] + [
+            f"file {digest} is damaged in the store or in the state folder, and the other lacks it: restore it from a backup"
+            for digest in sorted(uncopied)
+        ]
 
     # -- operators ---------------------------------------------------------------------------
 
@@ -117,7 +139,7 @@ class Holdings:
         """Let a session read a file. operator: of the certificate that has signed the request. FogError if that is not here."""
         size = self.store.size(digest)
         if size is None:
-            raise FogError(f"file {digest[:12]} is missing on the disk of the coordinator")
+            raise FogError(f"file {digest[:12]} is missing on the disk of the coordinator" + (self.problem and f", and {self.problem}"))
         self._readers.pop(peer, None)
         self._readers[peer] = FileGrant((digest,), operator)
         if len(self._readers) > MOST_READERS:
@@ -131,6 +153,14 @@ class Holdings:
         self.uploads.begin(now, peer, file, PieceTerms(plain=opener is None and not self._credentials.seals, opener=opener))
         self._expires[file.digest] = now + UNCLAIMED_S
         return UploadState(state="receiving")
+
+    def upload_state(self, now: float, peer: FilePeer, digest: str) -> UploadState:
+        """A file counts as stored once a standby could serve it, too."""
+        state = self.uploads.state(now, peer, digest)
+        if state.state != "stored" or self.sharing is None or self.sharing.is_shared(digest):
+            return state
+        why = self.sharing.problem
+        return UploadState(state="failed" if why else "receiving", have_bytes=state.have_bytes, why=why)
 
     def release(self, now: float, digests: Iterable[str]) -> None:
         """These files go with the next sweep, unless they are claimed."""

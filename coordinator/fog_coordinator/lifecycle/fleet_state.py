@@ -31,6 +31,7 @@ from fog_coordinator.state.revocations import Revocations
 from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.seal import Seal
 from fog_coordinator.state.troubles import cut
+from fog_coordinator.state.user_directories import ManagementApi
 
 KEPT_PER_S: Final = 500
 """Nodes, and workers of each job, whose sums are written in a second."""
@@ -56,7 +57,9 @@ class FleetState:
         self.check = check
         self.credentials = credentials
         self.out = EffectQueue()
-        self.broker_users = BrokerUsers(credentials.dynamic_security, nonce, self.out)
+        self.broker_users = BrokerUsers(
+            credentials.dynamic_security or credentials.rabbitmq, nonce, self.out, ManagementApi() if credentials.rabbitmq else None
+        )
         self.revocations = Revocations({str(name): body for (name, *_), body in tables.get("standings", [])}, self.broker_users, self.out)
         labels = {str(node): body for (node, *_), body in tables.get("labels", [])}
         records = Records(nodes, {str(node): body for (node, *_), body in tables.get("records", [])}, self.revocations, labels)
@@ -89,6 +92,7 @@ class FleetState:
     def record(self, name: str, record: NodeRecord) -> None:
         """An operator's word on a node or a device."""
         self.out.write(self.registry.record(name, record))
+        self.broker_users.admit(name, "device" if record.device else "node")
         self._note_device(name, record)
 
     def heed_bars(self) -> None:

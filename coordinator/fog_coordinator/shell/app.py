@@ -1,11 +1,10 @@
-"""`fog-coordinator run | check | install | backup | restore`: the only place of the coordinator that builds objects."""
+"""`fog-coordinator run | check | install | backup | restore | migrate`."""
 
 from __future__ import annotations
 
 import fcntl
 import logging
 import os
-import secrets
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -14,39 +13,27 @@ from typing import Annotated, Any, Final
 import typer
 from msgspec.structs import asdict, replace
 
-from fog_common.bus.access import password
-from fog_common.bus.mqtt import MqttBus
 from fog_common.bus.tls import check_plain_text, tls_context
 from fog_common.errors import ConfigError, Refused
-from fog_common.files.folder import FileFolder
-from fog_common.ids import COORDINATOR, checked_id
+from fog_common.ids import checked_id
 from fog_common.program import envelope, guard, streams
 from fog_common.program.broker import address
-from fog_common.program.inbox import Inbox, stop_on_signals
+from fog_common.program.inbox import stop_on_signals
 from fog_common.program.logs import log_to_stderr
 from fog_common.program.usage import ProgramGroup
 from fog_common.program.version import version
-from fog_common.wire import topics
-from fog_common.wire.types import MANY
-from fog_coordinator.core import Core
-from fog_coordinator.shell.checker import Checker
 from fog_coordinator.shell.config import CoordinatorConfig, load_config, read_config, state_dir
-from fog_coordinator.shell.journal import Journal
-from fog_coordinator.shell.results import Results
-from fog_coordinator.shell.scrape import Scrapes
-from fog_coordinator.shell.service import Clock, Item, Service
-from fog_coordinator.shell.version_copies import VersionCopies
+from fog_coordinator.shell.database import is_postgresql
+from fog_coordinator.shell.journal import JOURNAL_FILE, count_rows
+from fog_coordinator.shell.object_store import open_store, trouble
+from fog_coordinator.shell.process import Process, open_journal
 from fog_coordinator.state.credentials import Credentials
-from fog_coordinator.state.effects import Tables
-from fog_coordinator.state.wall_clock import WallClock
 from fog_learning.core.registry import METHODS
 
 log = logging.getLogger(__name__)
 
 SERVICE_CONFIG: Final = Path("/etc/foglearn/coordinator.yaml")
 SERVICE_STATE: Final = Path("/var/lib/foglearn-coordinator")
-GATHER_S: Final = 0.02
-"""Heartbeats within this time are read together: waking up for one costs more than handling it."""
 
 app = typer.Typer(
     cls=ProgramGroup,
@@ -81,13 +68,14 @@ def run(config: File = None, broker: Broker = None, fleet: Fleet = None, state: 
     """Run the coordinator in the foreground until SIGTERM.
 
     Running jobs continue while the coordinator is down, and it takes them over again when it starts.
+    If another coordinator leads with the same journal in PostgreSQL, this one stands by.
     """
     _guarded(lambda: serve(*_settings(config, broker, fleet, state, debug)))
 
 
 @app.command()
 def check(config: File = None, broker: Broker = None, fleet: Fleet = None, state: Folder = None, json: Json = False, debug: Debug = False) -> None:
-    """Check the configuration and open the journal, without connecting to the broker.
+    """Check the configuration, the journal and the store, without connecting to the broker.
 
     Exit codes: 0 ok, 2 bad configuration, 4 another coordinator uses the state folder.
     """
@@ -102,11 +90,8 @@ def check(config: File = None, broker: Broker = None, fleet: Fleet = None, state
         tls_context(settings.broker)
         folder = state_dir(settings)
         with _locked(folder):
-            journal = _journal(settings, folder)
-            if journal.problem:
-                raise ConfigError(journal.problem)
-            tables = journal.load()
-        broker_at, nodes, jobs = f"{settings.broker.host}:{settings.broker.port}", len(tables["nodes"]), len(tables["jobs"])
+            rows = _checked_rows(settings, folder)
+        broker_at, nodes, jobs = settings.broker.where, rows["nodes"], rows["jobs"]
         if json:
             typer.echo(envelope.ok({"fleet": settings.fleet, "broker": broker_at, "state_dir": str(folder), "nodes": nodes, "jobs": jobs}))
             return 0
@@ -144,11 +129,8 @@ def backup(
     """Write the journal, results, registry, configuration and keys to one file. The coordinator may keep running."""
     from fog_coordinator.shell.backup import back_up
 
-    if config is None and state in (None, SERVICE_STATE) and os.path.exists(SERVICE_CONFIG):
-        config = SERVICE_CONFIG
-    settings = _settings(config, None, None, state, debug)[0]
-    is_service = config is not None and config.resolve() == SERVICE_CONFIG.resolve() and not settings.state_dir
-    manifest = back_up(file, settings, config, SERVICE_STATE if is_service else state_dir(settings))
+    settings, config, folder = _installed(config, state, debug)
+    manifest = back_up(file, settings, config, folder)
     data = {"file": str(file), "size_bytes": file.stat().st_size, **asdict(manifest)}
     hint = "keep it secret, and on another machine" if config else "it lacks the configuration and its keys; pass --config to include them"
     typer.echo(envelope.ok(data) if json else f"wrote {file}, {manifest.text}\n{hint}")
@@ -177,64 +159,49 @@ def restore(
     typer.echo(envelope.ok({**asdict(manifest), "state_dir": str(state), "steps": steps}) if json else "\n".join(lines))
 
 
+@app.command()
+def migrate(
+    config: Annotated[Path | None, typer.Option(metavar="FILE", help=f"Configuration file (default: {SERVICE_CONFIG} if it exists).")] = None,
+    state: Folder = None,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Copy a stopped coordinator's SQLite journal, results and registry to the PostgreSQL and the store that the configuration names.
+
+    Exit codes: 0 ok, 2 bad configuration, 4 the coordinator is running or the database is not empty.
+    """
+    from fog_coordinator.shell import migrate as migrating
+
+    settings, _, folder = _installed(config, state, debug)
+    migrating.check_source(settings, folder)
+    with _locked(folder):
+        counts = migrating.migrate(settings, folder)
+    copied = ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in counts.items())
+    typer.echo(
+        envelope.ok(counts) if json else f"copied {copied}\nstart the coordinator, then its standby; {folder / JOURNAL_FILE} is no longer used"
+    )
+
+
 def serve(config: CoordinatorConfig, questions: Sequence[str] = ()) -> int:
     """The service, until SIGTERM. questions: what the configuration's file leaves open, for the log."""
     log_to_stderr(config.log_level, "coordinator")
     for text in questions:
         log.warning("%s", text)
-    inbox: Inbox[Item] = Inbox()
-    stop_on_signals(inbox.put)
     METHODS.allow(config.methods)
     folder = state_dir(config)
     with _locked(folder):
-        journal = _journal(config, folder)
-        clock = Clock(journal.clock)
-        wall = WallClock(clock(), journal.offsets)
-        wall.follow(clock.offset_s())
-        files = FileFolder.under(folder)
+        process = Process(config, _credentials(config), folder)
+        stop_on_signals(process.stop)
+        return process.run()
 
-        credentials = _credentials(config)
-        secret = credentials.keys.secret("tables").hex() if credentials.keys is not None else password(config.broker) or ""
 
-        def begin(tables: Tables) -> Core:
-            return Core(
-                secrets.token_hex(6),
-                tables,
-                config.rules,
-                version=version(),
-                secret=secret,
-                nodes=config.nodes,
-                operators=config.operators,
-                files=files,
-                credentials=credentials,
-                wall=wall,
-            )
-
-        core = begin({} if journal.problem else journal.load())  # the service then reads what it can
-        results = Results(folder / "results")
-        seat = topics.seat(config.fleet, COORDINATOR)
-        # The queue holds a message for every node, as a new view may need.
-        bus = MqttBus(config.broker, f"{config.fleet}_{COORDINATOR}", inbox.put, seat=seat, max_control=MANY, gather_s=GATHER_S)
-        log.info("started fleet=%s broker=%s:%d state=%s jobs=%d", config.fleet, config.broker.host, config.broker.port, folder, len(core.book))
-        service = Service(
-            config.fleet,
-            core=core,
-            begin=begin,
-            journal=journal,
-            results=results,
-            check=Checker(folder, inbox.put).submit,
-            bus=bus,
-            inbox=inbox,
-            clock=clock,
-            offset_s=clock.offset_s,
-            scraped=bool(config.metrics.port),
-        )
-        pages = Scrapes(inbox.put).serve(config.metrics.host, config.metrics.port) if config.metrics.port else None
-        try:
-            return service.run()
-        finally:
-            if pages is not None:
-                pages.close()
+def _installed(config: Path | None, state: Path | None, debug: bool) -> tuple[CoordinatorConfig, Path | None, Path]:
+    """(settings, their file, state folder); those of this machine's service unless others are named."""
+    if config is None and state in (None, SERVICE_STATE) and os.path.exists(SERVICE_CONFIG):
+        config = SERVICE_CONFIG
+    settings = _settings(config, None, None, state, debug)[0]
+    is_service = config is not None and config.resolve() == SERVICE_CONFIG.resolve() and not settings.state_dir
+    return settings, config, SERVICE_STATE if is_service else state_dir(settings)
 
 
 def _settings(config: Path | None, broker: str | None, fleet: str | None, state: Path | None, debug: bool) -> tuple[CoordinatorConfig, list[str]]:
@@ -242,7 +209,7 @@ def _settings(config: Path | None, broker: str | None, fleet: str | None, state:
     found, questions = read_config(config) if config is not None else (CoordinatorConfig(), [])
     if broker is not None:
         host, port = address(broker, found.broker.has_tls)
-        found = replace(found, broker=replace(found.broker, host=host, port=port))
+        found = replace(found, broker=replace(found.broker, host=host, port=port, hosts=()))
     if fleet is not None:
         found = replace(found, fleet=checked_id(fleet, "--fleet"))
     if state is not None:
@@ -257,7 +224,7 @@ def _settings(config: Path | None, broker: str | None, fleet: str | None, state:
 def _credentials(config: CoordinatorConfig) -> Credentials:
     """ConfigError if the files cannot be read, or are not those of the coordinator."""
     if config.identity is None:
-        return Credentials(insecure=config.broker.insecure, dynamic_security=config.dynamic_security)
+        return Credentials(insecure=config.broker.insecure, dynamic_security=config.dynamic_security, rabbitmq=bool(config.rabbitmq))
     from fog_common.identity.authority import Authority
     from fog_common.identity.keyring import Keyring
 
@@ -267,11 +234,31 @@ def _credentials(config: CoordinatorConfig) -> Credentials:
             f"identity.certificate: {config.identity.certificate} belongs to the {keys.own.kind} {keys.own.name}, not to the coordinator"
         )
     issuer = Authority.read(config.identity.ca, config.ca_key) if config.ca_key else None
-    return Credentials(keys, issuer, config.broker.insecure, config.dynamic_security, config.password_port or config.broker.port, config.fleet)
+    return Credentials(
+        keys,
+        issuer,
+        config.broker.insecure,
+        config.dynamic_security,
+        config.password_port or config.broker.endpoints[0].port,
+        config.fleet,
+        bool(config.rabbitmq),
+    )
 
 
-def _journal(config: CoordinatorConfig, folder: Path) -> Journal:
-    return Journal(config.journal, VersionCopies(folder)) if config.journal else Journal.in_folder(folder)
+def _checked_rows(config: CoordinatorConfig, folder: Path) -> dict[str, int]:
+    """The journal's rows by table. ConfigError if it or the store cannot be used."""
+    if config.store is not None:
+        store = open_store(config.store, config.fleet)
+        try:
+            store.sizes()
+        except OSError as error:
+            raise ConfigError(trouble(store, error)) from None
+    if is_postgresql(config.journal):
+        return count_rows(config.journal)
+    journal = open_journal(config, folder)
+    if journal.problem:
+        raise ConfigError(journal.problem)
+    return {name: len(rows) for name, rows in journal.load().items()}
 
 
 def _locked(folder: Path) -> Any:

@@ -17,11 +17,13 @@ from typing import Final
 import msgspec
 
 from fog_common.errors import ConfigError, FogError
+from fog_common.files.folder import FileFolder
 from fog_common.program.durable import sync_folder
 from fog_common.program.version import VERSION
 from fog_coordinator.shell.config import CoordinatorConfig
 from fog_coordinator.shell.install import CREDENTIALS
 from fog_coordinator.shell.journal import JOURNAL_FILE, VERSIONS, copy_journal
+from fog_coordinator.shell.object_store import download, open_store, trouble
 
 BACKUP_FORMAT: Final = 1
 MANIFEST: Final = "backup.json"
@@ -84,6 +86,7 @@ def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, sta
                 (scratch / MANIFEST).write_bytes(msgspec.json.encode(manifest))
                 members = {MANIFEST: scratch / MANIFEST, f"state/{JOURNAL_FILE}": scratch / JOURNAL_FILE}
                 members |= {f"state/{path.relative_to(state)}": path for path in stored} | {f"config/{key}": path for key, path in settings.items()}
+                members |= _only_shared(config, {path.name for path in stored}, FileFolder.under(scratch))
                 try:
                     _pack(scratch / "draft", members)
                 except FileNotFoundError:
@@ -98,6 +101,20 @@ def back_up(file: Path, config: CoordinatorConfig, config_file: Path | None, sta
     raise FogError(
         f"no backup was written: results or models in {state} changed during each of {TRIES} tries; try again, or stop the coordinator first"
     )
+
+
+def _only_shared(config: CoordinatorConfig, here: set[str], scratch: FileFolder) -> dict[str, Path]:
+    """Fetch the files of the shared store that this machine has not copied yet; returns them as members."""
+    if config.store is None:
+        return {}
+    store = open_store(config.store, config.fleet)
+    try:
+        for digest, size_bytes in store.sizes().items():
+            if digest not in here and not download(store, digest, size_bytes, scratch):
+                raise OSError(f"its file {digest} is damaged")
+    except OSError as error:
+        raise ConfigError(f"no backup was written: {trouble(store, error)}") from None
+    return {f"state/files/{digest}": scratch.path(digest) for digest in scratch.names()}
 
 
 def _stored(state: Path) -> dict[Path, int]:
@@ -117,12 +134,12 @@ def _stored(state: Path) -> dict[Path, int]:
 def _config_files(config: CoordinatorConfig, file: Path, state: Path) -> tuple[dict[str, Path], dict[str, str]]:
     """(name in `config/` -> path, Manifest.elsewhere): the configuration, the files that it names, and the rest of a folder of `broker init`."""
     folder, paths = Path(os.path.abspath(file.parent)), [file]
-    if (folder / "mosquitto.conf").is_file():
+    if (folder / "mosquitto.conf").is_file() or any(folder.glob("rabbitmq-*/rabbitmq.conf")):
         near = [path for pattern in ("[!.]*", "[!.]*/[!.]*") for path in sorted(folder.glob(pattern)) if path.is_file() or path.is_dir()]
         paths += [path for path in near if not path.resolve().is_relative_to(state.resolve()) and path.suffix not in (".tgz", ".gz")]
     files, elsewhere = {os.path.relpath(path, folder): path for path in paths}, dict[str, str]()
     for key in CREDENTIALS:
-        if (config.identity is None and key.startswith("identity.")) or not (named := attrgetter(key)(config)):
+        if getattr(config, key.partition(".")[0]) is None or not (named := attrgetter(key)(config)):
             continue
         path = Path(os.path.abspath(named))
         if not path.is_file():

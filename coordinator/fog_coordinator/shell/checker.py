@@ -21,10 +21,12 @@ from fog_common.files.folder import FileFolder
 from fog_common.program import tether
 from fog_common.program.child import environment
 from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.api.models import files_of
 from fog_common.wire.serving import Export
 from fog_common.wire.text import printable
 from fog_coordinator.models.checks import CheckOutcome
 from fog_coordinator.models.results import MAX_DESCRIPTION_BYTES
+from fog_coordinator.shell.shared_files import SharedFiles
 from fog_coordinator.state.effects import CheckModel
 
 log = logging.getLogger(__name__)
@@ -38,9 +40,17 @@ LONGEST_WHY: Final = 500
 class Checker:
     """One thread runs one child at a time; the kernel kills the child when the coordinator is gone."""
 
-    def __init__(self, state_dir: Path, done: Callable[[CheckOutcome], None], command: Sequence[str] = EXPORTER, limit_s: float = LONGEST_S) -> None:
+    def __init__(
+        self,
+        state_dir: Path,
+        done: Callable[[CheckOutcome], None],
+        command: Sequence[str] = EXPORTER,
+        limit_s: float = LONGEST_S,
+        shared: SharedFiles | None = None,
+    ) -> None:
         """done: called by that thread."""
         self._files, self._scratch = FileFolder.under(state_dir), state_dir / "check"
+        self._shared = shared
         self._done, self._command, self._limit_s = done, command, limit_s
         self._checks: queue.SimpleQueue[CheckModel] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._work, name="checker", daemon=True)
@@ -53,12 +63,17 @@ class Checker:
     def run(self, check: CheckModel) -> CheckOutcome:
         """Wait for the child. Raises nothing."""
         try:
+            if self._shared is not None:
+                self._shared.pull(file.digest for file in (check.source, *(files_of(check.claimed) if check.claimed else ())))
             if not self._is_intact(check):
                 why = f"files/{check.source.digest} in the coordinator's state folder is missing or damaged: restore it from a backup"
                 return CheckOutcome(check, "unknown", why=why)
             shutil.rmtree(self._scratch, ignore_errors=True)
             self._scratch.mkdir()
-            return self._outcome(check, self._call(check))
+            outcome = self._outcome(check, self._call(check))
+            if self._shared is not None and outcome.export is not None:
+                self._shared.push(file.digest for file in files_of(outcome.export))
+            return outcome
         except subprocess.TimeoutExpired:
             return CheckOutcome(check, "unknown", why=f"the check took more than {self._limit_s:g} s")
         except TooLarge as error:

@@ -24,6 +24,7 @@ from fog_common.identity.files import located
 from fog_common.ids import Id
 from fog_common.openings import openings
 from fog_common.program.credentials import beside
+from fog_common.urls import without_password
 from fog_common.wire.api.trust import NodeRecord, OperatorRole
 from fog_coordinator.state.rules import Rules
 
@@ -45,6 +46,44 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True):
     """The address to listen on. The pages have no password, so keep them on loopback or put a proxy with authentication in front of them."""
     port: Annotated[int, Meta(ge=0, le=65_535)] = 0
     """The port to listen on. `0` turns the pages off."""
+
+
+class RabbitMQConfig(Struct, frozen=True, forbid_unknown_fields=True):
+    """RabbitMQ's management API."""
+
+    password: str
+    """The password for `username`."""
+    username: str = "foglearn_admin"
+    """A user with the tag `administrator`."""
+    port: Annotated[int, Meta(ge=1, le=65_535)] = 15671
+    """The HTTPS port of the API on each of the broker's hosts. The coordinator uses the certificates of `broker` there."""
+    password_hashes: dict[Id, str] = {}
+    """The hash of each device's password, in RabbitMQ's format. `fogctl broker init --device` adds them."""
+
+    def __repr__(self) -> str:
+        return f"RabbitMQConfig({self.username})"
+
+
+class StoreConfig(Struct, frozen=True, forbid_unknown_fields=True):
+    """Where coordinators share results and the registry's files."""
+
+    url: str
+    """`s3://BUCKET[/PREFIX]`, or the absolute path of a shared folder. The bucket or folder must exist. Files lie in it as `FLEET/DIGEST`."""
+    endpoint: str = ""
+    """The URL of the S3 service, such as `https://s3.eu-west-1.amazonaws.com`."""
+    region: str = "us-east-1"
+    """The bucket's region."""
+    access_key: str = ""
+    """The access key's ID. The coordinator never looks for other credentials, such as instance metadata."""
+    secret_key: str = ""
+    """The secret for `access_key`."""
+    tls_ca: str = ""
+    """A PEM file with the CA of the endpoint's certificate, if the system does not trust it. A relative path starts at the configuration's folder."""
+    insecure: bool = False
+    """Allow an `http://` endpoint beyond loopback, where the network can read the models."""
+
+    def __repr__(self) -> str:
+        return f"StoreConfig({without_password(self.url)})"
 
 
 class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
@@ -69,7 +108,8 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """The folder for the journal, the results and the registry. If it is empty, the coordinator uses `$STATE_DIRECTORY`, which systemd sets, or
     else `~/.local/state/foglearn/coordinator`."""
     journal: str = ""
-    """The SQLAlchemy URL of the journal's database. If it is empty, the journal is `journal.sqlite` in `state_dir`."""
+    """The SQLAlchemy URL of the journal's database. If it is empty, the journal is `journal.sqlite` in `state_dir`. Coordinators that
+    share a journal in PostgreSQL (`postgresql://USER:PASSWORD@HOST/DATABASE`) take turns: one leads, and the others stand by."""
 
     heartbeat_s: Seconds = 5.0
     """The `heartbeat_s` of the fleet's agents, or the longest if they differ. A node counts as offline after three missed heartbeats plus 5 s."""
@@ -111,6 +151,10 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """The HTTP pages for Prometheus and health checks: `/metrics`, `/healthz` and `/readyz`."""
     log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR"] = "INFO"
     """The lowest level of the messages that the coordinator logs."""
+    store: StoreConfig | None = None
+    """A shared folder or an S3 bucket for results and the registry's files. A standby needs it to serve what the leader has stored."""
+    rabbitmq: RabbitMQConfig | None = None
+    """Set this if the broker is RabbitMQ. The coordinator then creates the users of nodes, devices and operators there, and blocks revoked ones."""
 
     @property
     def rules(self) -> Rules:
@@ -140,6 +184,10 @@ def read_config(path: str | Path) -> tuple[CoordinatorConfig, list[str]]:
         raise ConfigError(f"{path}: operators: {both[0]!r} is a node, too; give the operator a user of its own")
     if config.ca_key and config.identity is None:
         raise ConfigError(f"{path}: ca_key: it needs the section `identity`, which names the CA's certificate")
+    if config.rabbitmq is not None and not (config.operators and config.broker.has_tls):
+        raise ConfigError(f"{path}: rabbitmq: it needs TLS under `broker:`, and `operators:`, whose users it creates")
+    if config.store is not None:
+        config = replace(config, store=replace(config.store, tls_ca=beside(Path(path).parent, config.store.tls_ca)))
     return replace(config, ca_key=beside(Path(path).parent, config.ca_key)), list(openings(document, OPENINGS).values())
 
 

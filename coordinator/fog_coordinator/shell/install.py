@@ -12,7 +12,7 @@ from fog_common.program.units import ETC, Unit, present
 from fog_coordinator.shell.config import load_config
 
 UNIT: Final = Unit("fog-coordinator")
-CREDENTIALS: Final = (*NAMED_KEYS, "broker.password_file", "ca_key")
+CREDENTIALS: Final = (*NAMED_KEYS, "broker.password_file", "ca_key", "store.tls_ca")
 
 
 def planned(config_path: Path, prefix: Path = Path("/")) -> dict[Path, str]:

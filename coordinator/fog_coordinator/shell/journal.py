@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import sqlalchemy as sql
 from sqlalchemy.engine import Connection, Engine
-from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.exc import OperationalError, SQLAlchemyError
 
 from fog_common.errors import ConfigError, FogError
 from fog_common.formats import FORMAT, check_format
@@ -18,6 +18,8 @@ from fog_common.program.disk import is_full
 from fog_common.program.redaction import redacted
 from fog_common.urls import without_password
 from fog_coordinator.models.records import VERSION_COPIES, VERSION_ROWS
+from fog_coordinator.shell.database import UNUSABLE, create_engine, reason, unusable
+from fog_coordinator.shell.lease import Lease
 from fog_coordinator.shell.version_copies import VersionCopies
 from fog_coordinator.state import migrations
 from fog_coordinator.state.effects import Row, Tables
@@ -35,7 +37,7 @@ def _text(name: str) -> sql.Column[Any]:
 
 
 def _integer(name: str) -> sql.Column[Any]:
-    return sql.Column(name, sql.Integer, primary_key=True, autoincrement=False)
+    return sql.Column(name, sql.BigInteger().with_variant(sql.Integer, "sqlite"), primary_key=True, autoincrement=False)
 
 
 NODES = _table("nodes", _text("node"))
@@ -70,15 +72,21 @@ class JournalError(FogError):
 class Journal:
     """One writer. boots: how often a coordinator began with it. clock: the latest time that was ever recorded in it. offsets: see WallClock."""
 
-    def __init__(self, url: str, copies: VersionCopies | None = None) -> None:
-        """url: of SQLAlchemy. An older journal is converted in one transaction. ConfigError if it cannot be opened, FormatError if it is newer."""
+    def __init__(self, url: str, copies: VersionCopies | None = None, lease: Lease | None = None) -> None:
+        """url: of SQLAlchemy. An older journal is converted in one transaction. ConfigError if it cannot be opened, FormatError if it is newer.
+
+        lease: that this coordinator holds. Every transaction that writes checks it, and raises LeaseLost.
+        """
+        self.lease = lease
+        self._committed: dict[str, dict[tuple[str | int, ...], bytes]] = {}
+        """The rows of a journal on a server, from which questions are answered while that is away."""
         self._copies, self._url, self._shown = copies, url, without_password(url)
         self._unwritten: dict[str, str] = {}
         self._refused_bytes, self.clock = 0, 0.0
         self.problem = ""
         """Not '': the disk was too full to note this start. The journal can only be read until `probe` succeeds."""
         try:
-            self._engine: Engine = sql.create_engine(url)
+            self._engine: Engine = create_engine(url) if lease is None else create_engine(url, lease.name, pool_pre_ping=True)
             if self._engine.dialect.name == "sqlite":
                 sql.event.listen(self._engine, "connect", _durable)
             try:
@@ -89,16 +97,20 @@ class Journal:
                 self.problem = str(self._error(error, "written"))
                 with self._reading() as connection:
                     self._read_meta(connection)
-        except (SQLAlchemyError, ImportError, ValueError, TypeError) as error:
+        except UNUSABLE as error:
+            if lease is not None and isinstance(error, OperationalError):  # the database was there a moment ago
+                raise self._error(error, "opened") from None
             remedy = "free some space on its disk" if self.problem else "check state_dir (or `journal`) of the coordinator's configuration"
-            raise ConfigError(f"journal {self._shown}: {_reason(error, url)}; {remedy}") from None
+            raise ConfigError(f"journal {self._shown}: {reason(error, url)}; {remedy}") from None
 
     @classmethod
     def in_folder(cls, folder: Path) -> Journal:
         return cls(f"sqlite:///{folder / JOURNAL_FILE}", VersionCopies(folder))
 
-    def load(self) -> Tables:
-        """JournalError if that is not possible now."""
+    def load(self, failing: bool = False) -> Tables:
+        """JournalError if that is not possible now. failing: nothing will be decided from the rows, so a server need not be asked."""
+        if failing and self._committed:
+            return {name: sorted(rows.items()) for name, rows in self._committed.items()}
         if self.problem and self._version < FORMAT:
             raise JournalError(self.problem)
         try:
@@ -106,6 +118,8 @@ class Journal:
                 tables = _load(connection)
         except SQLAlchemyError as error:
             raise self._error(error, "read") from None
+        if self.lease is not None:
+            self._committed = {name: dict(rows) for name, rows in tables.items()}
         if self._copies is not None:
             tables[VERSION_COPIES] = self._copies.load()
         return tables
@@ -125,8 +139,18 @@ class Journal:
             self._refused_bytes = sum(len(row.body or b"") for row in rows)
             raise self._error(error, "written") from None
         self.clock, self._unwritten = max(clock, self.clock), {}
+        for row in rows if self._committed else ():
+            known = self._committed[row.table]
+            if row.body is not None:
+                known[row.key] = row.body
+            elif known.pop(row.key, None) is None:
+                self._committed[row.table] = {key: body for key, body in known.items() if key[: len(row.key)] != row.key}
         if self._copies is not None:
             self._copies.write(rows)
+
+    def note_term(self, term: int) -> None:
+        """A higher term, which is stored with the next rows."""
+        self._unwritten["term"] = str(term)
 
     def note_offset(self, began: float, offset_s: float) -> None:
         """The wall clock minus the coordinator's time, for all times from `began` on. It is stored with the next rows."""
@@ -139,10 +163,10 @@ class Journal:
             if self.problem:
                 self._begin()
                 self.problem = ""
-            with self._engine.begin() as connection:
+            with self._transaction() as connection:
                 connection.execute(sql.delete(_BALLAST))
                 connection.execute(sql.insert(_BALLAST).values(number=0, body=b"\xff" * (BALLAST_BYTES + self._refused_bytes)))
-            with self._engine.begin() as connection:
+            with self._transaction() as connection:
                 connection.execute(sql.delete(_BALLAST))
         except SQLAlchemyError as error:
             raise self._error(error, "written") from None
@@ -150,20 +174,30 @@ class Journal:
     def close(self) -> None:
         self._engine.dispose()
 
-    def _commit(self, rows: tuple[Row, ...], clock: float) -> None:
+    @contextlib.contextmanager
+    def _transaction(self) -> Iterator[Connection]:
+        if self.lease is not None and (problem := self.lease.problem()):
+            raise JournalError(problem)
         with self._engine.begin() as connection:
+            if self.lease is not None:
+                self.lease.fence(connection)
+            yield connection
+
+    def _commit(self, rows: tuple[Row, ...], clock: float) -> None:
+        with self._transaction() as connection:
             _write(connection, rows)
             for name, value in {**self._unwritten, "clock": repr(max(clock, self.clock))}.items():
                 _set(connection, name, value)
 
     def _begin(self) -> None:
-        with self._engine.begin() as connection:
+        with self._transaction() as connection:
             self._read_meta(connection)
             _metadata.create_all(connection)
             if self._version < FORMAT:  # versions 1 and 2 both wrote the mark 1
                 _write(connection, migrations.converted(_load(connection)))
             _set(connection, "format", str(FORMAT))
             _set(connection, "boots", str(self.boots))
+            _set(connection, "term", str(self.term))
 
     def _read_meta(self, connection: Connection) -> None:
         begun = sql.inspect(connection).has_table(_META.name)
@@ -171,6 +205,7 @@ class Journal:
         mark = meta.get("format", str(FORMAT))
         self._version = check_format(f"the journal {self._shown}", int(mark) if mark.isdecimal() else mark)
         self.boots = int(meta.get("boots", "0")) + 1
+        self.term = int(meta.get("term", "0")) + 1
         self.clock = float(meta.get("clock", "0"))
         self.offsets = {
             float(name.removeprefix(_OFFSET)): float(value) for name, value in (meta | self._unwritten).items() if name.startswith(_OFFSET)
@@ -195,24 +230,34 @@ class Journal:
 
     def _is_full(self, error: SQLAlchemyError) -> bool:
         """SQLite reports some failures to grow a file as an I/O error."""
-        reason = _reason(error, self._url)
-        return "disk is full" in reason or "No space left" in reason or (self._file is not None and is_full(self._file.parent))
+        why = reason(error, self._url)
+        return "disk is full" in why or "No space left" in why or (self._file is not None and is_full(self._file.parent))
 
     def _error(self, error: SQLAlchemyError, done: str) -> JournalError:
         journal = f"the coordinator's journal {self._file or self._shown}"
         if self._is_full(error):
             return JournalError(f"the disk of {journal} is full; free some space there")
-        return JournalError(f"{journal} cannot be {done} ({_reason(error, self._url)}); repair its disk or database")
+        return JournalError(f"{journal} cannot be {done} ({reason(error, self._url)}); repair its disk or database")
 
 
-def copy_journal(url: str, file: Path) -> dict[str, int]:
-    """Copy a journal as of one moment into a new SQLite file, while a coordinator may write it. Nothing is converted.
-
-    Returns the number of rows by table. JournalError if that fails, FormatError if the journal is newer.
-    """
-    counts = {}
+def count_rows(url: str) -> dict[str, int]:
+    """The number of rows by table. Writes nothing, so a leader may run. ConfigError if the journal cannot be read."""
     try:
-        source, target = (sql.create_engine(each, poolclass=sql.NullPool) for each in (url, f"sqlite:///{file}"))
+        with create_engine(url, poolclass=sql.NullPool).connect() as connection:
+            present, count = sql.inspect(connection).get_table_names(), sql.select(sql.func.count())
+            return {name: connection.execute(count.select_from(table)).scalar_one() if name in present else 0 for name, table in TABLES.items()}
+    except UNUSABLE as error:
+        raise unusable(error, url) from None
+
+
+def copy_journal(url: str, file: Path | str) -> dict[str, int]:
+    """Copy a journal as of one moment into a new SQLite file, or the empty journal at a URL, while a coordinator may write it.
+
+    Nothing is converted. Returns the number of rows by table. JournalError if that fails, FormatError if the journal is newer.
+    """
+    counts, to = {}, file if isinstance(file, str) else f"sqlite:///{file}"
+    try:
+        source, target = (create_engine(each, poolclass=sql.NullPool) for each in (url, to))
         with source.connect() as reading, target.begin() as writing:
             if source.dialect.name == "sqlite":
                 reading.exec_driver_sql("BEGIN")  # its driver begins no transaction for reading
@@ -221,6 +266,7 @@ def copy_journal(url: str, file: Path) -> dict[str, int]:
             mark = reading.scalar(sql.select(_META.c.value).where(_META.c.name == "format")) or str(FORMAT)
             check_format(f"the journal {without_password(url)}", int(mark) if mark.isdecimal() else mark)
             _metadata.create_all(writing)
+            writing.execute(sql.delete(_META))
             for table in (_META, *TABLES.values()):
                 counts[table.name] = 0
                 if sql.inspect(reading).has_table(table.name):
@@ -228,7 +274,7 @@ def copy_journal(url: str, file: Path) -> dict[str, int]:
                         writing.execute(sql.insert(table), [dict(row) for row in rows])
                         counts[table.name] += len(rows)
     except (SQLAlchemyError, ImportError, ValueError) as error:
-        raise JournalError(f"the journal {without_password(url)} cannot be copied: {_reason(error, url)}") from None
+        raise JournalError(f"the journal {without_password(url)} cannot be copied: {redacted(reason(error, url), to)}") from None
     return counts
 
 
@@ -236,8 +282,8 @@ def _load(connection: Connection) -> Tables:
     tables: Tables = {}
     present = sql.inspect(connection).get_table_names()  # on a full disk, an older journal has not got the newer tables
     for name, table in TABLES.items():
-        rows = connection.execute(sql.select(table).order_by(*table.primary_key.columns)) if name != LABELS.name or name in present else ()
-        tables[name] = [(tuple(row[:-1]), bytes(row[-1])) for row in rows]
+        rows = connection.execute(sql.select(table)) if name != LABELS.name or name in present else ()
+        tables[name] = sorted((tuple(row[:-1]), bytes(row[-1])) for row in rows)  # a server would sort by its locale
     return tables
 
 
@@ -264,7 +310,3 @@ def _durable(connection: Any, _: Any) -> None:
     cursor.execute("PRAGMA synchronous=FULL")
     cursor.execute("PRAGMA busy_timeout=2000")
     cursor.close()
-
-
-def _reason(error: Exception, url: str) -> str:
-    return redacted(str(getattr(error, "orig", None) or error), url).split("\n", maxsplit=1)[0]

@@ -1,5 +1,5 @@
 """Results of ended jobs in one folder, durable before a job is shown as ended: `{job}.safetensors` and `{job}.json`, and
-`{job}.{round}.safetensors` for each earlier round that the job keeps.
+`{job}.{round}.safetensors` for each earlier round that the job keeps. With a shared store, results lie only among the stored files.
 
 The weights stay bare, because they are known by their digest; the JSON file names the format version of all files of the job.
 """
@@ -9,16 +9,19 @@ from __future__ import annotations
 import logging
 import os
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import msgspec
+from blake3 import blake3
 
 from fog_common.buffers import map_file
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
 from fog_common.formats import FORMAT, FormatError, check_json_format
 from fog_common.program.durable import write_durably
+from fog_coordinator.state.job_table import JobTable
 
 log = logging.getLogger(__name__)
 
@@ -57,6 +60,26 @@ class Results:
             except OSError:
                 with (self.folder / _file(job, number)).open("rb") as file:
                     self._files.put(map_file(file))
+
+    def claims(self, book: JobTable, shared: bool) -> Iterator[str]:
+        """Digests of the results that must stay among the stored files: those that are not here too, and with a shared store all."""
+        for job in book.jobs:
+            for number, digest in {0: job.digest, **job.kept}.items():
+                if digest and (shared or not self._is_link(job.id, number, digest)):
+                    yield digest
+
+    def share_all(self) -> None:
+        """Make all weights here stored files, by the digests of their bytes. OSError."""
+        stored = {self._files.path(name).stat().st_ino for name in self._files.names()}
+        for path in self.folder.glob("[!.]*.safetensors"):
+            if path.stat().st_ino not in stored:
+                self.share(path.stem, 0, blake3().update_mmap(path).hexdigest())
+
+    def _is_link(self, job: str, number: int, digest: str) -> bool:
+        try:
+            return self._files.path(digest).samefile(self.folder / _file(job, number))
+        except (OSError, ValueError):
+            return False
 
     def forget(self, job: str) -> None:
         """Remove the files of a job, also those that were not written to their end. Those of an unknown format version stay."""

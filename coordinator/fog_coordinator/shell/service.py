@@ -14,6 +14,7 @@ import msgspec
 
 from fog_common.bus.base import Bus, BusEvent, Connected, Denied, Disconnected, Received
 from fog_common.errors import FogError, WireError
+from fog_common.files.store import stored_file
 from fog_common.program.inbox import Inbox, StopAsked
 from fog_common.program.notify import Pulse, notify
 from fog_common.program.spill import SpillFolder
@@ -28,11 +29,27 @@ from fog_coordinator.read_only import ReadOnlyExchange
 from fog_coordinator.result_intake import Came
 from fog_coordinator.shell.faults import Blame
 from fog_coordinator.shell.journal import Journal, JournalError
+from fog_coordinator.shell.lease import LeaseLost
+from fog_coordinator.shell.rabbitmq import RabbitMQUsers
 from fog_coordinator.shell.results import Results
 from fog_coordinator.shell.scrape import Look, LookAsked
-from fog_coordinator.state.broker_users import RESPONSES
-from fog_coordinator.state.effects import Answer, CheckModel, Erase, EraseFiles, JournalRecord, ShareResult, Tables, Tell, TellBroker, one_transaction
+from fog_coordinator.shell.shared_files import Synced
+from fog_coordinator.state.effects import (
+    Answer,
+    ChangeUsers,
+    CheckModel,
+    Erase,
+    EraseFiles,
+    JournalRecord,
+    ShareResult,
+    Tables,
+    Tell,
+    TellBroker,
+    one_transaction,
+)
 from fog_coordinator.state.storage import Storage
+from fog_coordinator.state.term import Term
+from fog_coordinator.state.user_directories import RESPONSES, UserListing
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +65,7 @@ ROUND: Final = ("round", "closed_at", "updates", "examples", "numbers")
 """What the file beside a result tells of each round."""
 
 
-Item = BusEvent | StopAsked | LookAsked | CheckOutcome
+Item = BusEvent | StopAsked | LookAsked | CheckOutcome | UserListing | Synced
 
 
 class Clock:
@@ -88,11 +105,13 @@ class Service:
         clock: Callable[[], float],
         offset_s: Callable[[], float] = lambda: 0.0,
         scraped: bool = False,
+        users: RabbitMQUsers | None = None,
     ) -> None:
         """begin: makes a core from what the journal holds, should the present one meet a fault. scraped: metrics are served.
         check: starts a check, whose outcome comes to the inbox. offset_s: the wall clock minus `clock`."""
         self._fleet, self._scraped = fleet, scraped
         self._core, self._journal, self._results, self._bus, self._inbox, self._clock = core, journal, results, bus, inbox, clock
+        self._users, core.term = users, Term(journal.term)
         self._incarnation = incarnation(clock(), journal.boots)
         self._space = SpillFolder(results.folder, syncs=True)
         self._exchange = Exchange(fleet, core, self._incarnation, self._send, self._space)
@@ -104,6 +123,8 @@ class Service:
         self._problem = ""
         """Why the journal takes nothing; '' while it does."""
         self._unsaved: list[Came] = []
+        self._unshared: dict[str, tuple[Came, set[str]]] = {}
+        """Job -> its result, and the digests that the shared store must have before the job ends."""
         self._last: Received | None = None
         """The last message whose rows are not committed; a request is always the last of its commit."""
         self._broken = False
@@ -122,9 +143,9 @@ class Service:
             self._renew(clock(), journal.problem)
 
     def run(self) -> int:
-        """Until SIGTERM. Jobs go on without us. 0."""
+        """Until SIGTERM. Jobs go on without us. 0. LeaseLost if another coordinator has taken over."""
         self._bus.subscribe(*filters(self._fleet), qos=1)
-        if self._core.broker_users.managed:
+        if self._core.broker_users.managed and self._users is None:
             self._bus.subscribe(RESPONSES)
         self._bus.start()
         notify("READY=1")
@@ -140,6 +161,7 @@ class Service:
 
     def _turn(self, item: Item | None) -> None:
         """Handle the item and those that wait behind it, then the timers; one commit serves them all."""
+        self._check_lease()
         began = now = self._clock()
         self._follow_wall(now)
         while item is not None:
@@ -151,6 +173,15 @@ class Service:
             item = None if unique or self._broken or self._stopped or now >= began + BATCH_S else self._inbox.next(0.0)
         self._keep_time(now)
         self._perform(now)
+
+    def _check_lease(self) -> None:
+        """Without a valid lease, only answer questions; and not even that once the nodes obey a higher term."""
+        if (lease := self._journal.lease) is not None and (problem := lease.problem()):
+            if not self._problem:
+                self._waiting.clear()
+                self._renew(self._clock(), problem)
+            if self._core.term.unwritten:
+                raise LeaseLost
 
     def _follow_wall(self, now: float) -> None:
         wall = self._core.wall
@@ -219,11 +250,11 @@ class Service:
         """
         old, readable = self._core, True
         try:
-            tables = self._journal.load()
+            tables = self._journal.load(failing=bool(problem))
         except JournalError as error:
             tables, problem, readable = {}, problem or str(error), False
         self._core = core = self._begin(tables)
-        core.senders = old.senders
+        core.senders, core.term, self._unshared = old.senders, old.term, {}
         self._incarnation += 1
         self._exchange = (ReadOnlyExchange if problem else Exchange)(self._fleet, core, self._incarnation, self._send, self._space)
         self._exporter, self._unsaved, self._broken = Exporter(core), [], False
@@ -269,6 +300,13 @@ class Service:
                     self._reject(error.reason, topic, error)
             case CheckOutcome() if not self._problem:  # otherwise the next core starts the check again
                 self._guarded(lambda: self._core.registrar.on_checked(now, item))
+            case UserListing() if not self._problem:
+                self._guarded(lambda: self._core.on_broker_users(now, item))
+            case Synced() if (sharing := self._core.files.sharing) is not None:
+                for job, (came, digests) in list(self._unshared.items()):
+                    if all(map(sharing.is_shared, digests)) or any(self._core.files.store.size(digest) is None for digest in digests):
+                        del self._unshared[job]
+                        self._guarded(partial(self._exchange.on_result, now, came))
             case StopAsked():
                 notify("STOPPING=1")
                 self._stopped = True
@@ -289,8 +327,7 @@ class Service:
 
     def _look(self, now: float, samples: bool) -> Look:
         problems: tuple[str, ...] = () if self._connected else ("not connected to the broker",)
-        if self._core.storage.problem:
-            problems += (self._core.storage.problem,)
+        problems += self._core.storage_problems
         if not samples:
             return Look({}, problems)
         try:
@@ -313,9 +350,14 @@ class Service:
     def _perform(self, now: float) -> None:
         """All records in one transaction, then the other effects in order. If the journal refuses, they are dropped with their core."""
         self._collect(now)
-        if records := [effect for effect in self._waiting if isinstance(effect, JournalRecord)]:
+        records, term = [effect for effect in self._waiting if isinstance(effect, JournalRecord)], self._core.term
+        if term.unwritten and not self._problem:
+            self._journal.note_term(term.number)
+            records.append(JournalRecord(()))
+        if records:
             try:
                 self._journal.write(one_transaction(records), now)
+                term.unwritten = False
             except JournalError as error:
                 self._waiting.clear()
                 self._renew(now, str(error))
@@ -323,6 +365,7 @@ class Service:
                     self._handle(self._last, now)
                 self._collect(now)
         self._last = None
+        self._check_lease()
         while self._waiting:
             self._guarded(partial(self._tell, now, self._waiting.popleft()))
         if self._broken:
@@ -336,7 +379,9 @@ class Service:
                     self._send(*frame, qos=1)
             case TellBroker(topic, payload):
                 self._send(topic, payload)
-            case ShareResult():
+            case ChangeUsers() if self._users is not None:
+                self._users.submit(effect, self._inbox.put)
+            case ShareResult() if self._core.files.sharing is None:
                 self._share_result(effect)
             case CheckModel():
                 self._check(effect)
@@ -362,6 +407,31 @@ class Service:
                         self._waiting.append(effect)
 
     def _store(self, now: float, came: Came, files: tuple[memoryview, ...]) -> None:
+        result, sharing = came.result, self._core.files.sharing
+        try:
+            if sharing is None:
+                self._save(came, files)
+            else:
+                contents = (came.weights, *map(came.content, came.kept.values()), *files)
+                digests = {self._put(content) for content in contents if content is not None}
+                if not all(map(sharing.is_shared, digests)):
+                    self._unshared[result.job] = came, digests
+                    return
+        except OSError as error:
+            log.error("result cannot be stored, trying again job=%s error=%s", result.job, error)
+            where = f"the result of {result.job} cannot be stored in {self._results.folder} on the coordinator's disk"
+            self._core.storage = Storage(f"{where} ({error.strerror or error}); the job ends once there is room for it")
+            self._unsaved.append(came)
+            self._retry_at = now + RETRY_S
+            return
+        self._guarded(lambda: self._exchange.on_stored(now, came))
+
+    def _put(self, content: bytes | memoryview) -> str:
+        if not self._core.files.has(file := stored_file(content)):
+            self._core.files.store.put(content)
+        return file.digest
+
+    def _save(self, came: Came, files: tuple[memoryview, ...]) -> None:
         result, entry = came.result, self._core.book[came.result.job]
         history = {record.round: record for record in (*(item.record for item in entry.history.after(0)), *result.history)}
         figures = {
@@ -373,20 +443,11 @@ class Service:
             "spec": entry.job.spec,
             "model": msgspec.to_builtins(card(entry, last=result.history)),
         }
-        try:
-            for number, blob in came.kept.items():
-                if (content := came.content(blob)) is not None:
-                    self._results.keep(result.job, number, content)
-            stored = {self._core.files.store.put(file).digest for file in files}
-            self._results.save(result.job, came.weights, figures, came.digest if came.digest in stored else "")
-        except OSError as error:
-            log.error("result cannot be stored, trying again job=%s error=%s", result.job, error)
-            where = f"the result of {result.job} cannot be stored in {self._results.folder} on the coordinator's disk"
-            self._core.storage = Storage(f"{where} ({error.strerror or error}); the job ends once there is room for it")
-            self._unsaved.append(came)
-            self._retry_at = now + RETRY_S
-            return
-        self._guarded(lambda: self._exchange.on_stored(now, came))
+        for number, blob in came.kept.items():
+            if (content := came.content(blob)) is not None:
+                self._results.keep(result.job, number, content)
+        stored = {self._core.files.store.put(file).digest for file in files}
+        self._results.save(result.job, came.weights, figures, came.digest if came.digest in stored else "")
 
     def _share_result(self, effect: ShareResult) -> None:
         try:

@@ -1,4 +1,4 @@
-"""The coordinator's client of mosquitto's plugin for dynamic security: guests with a password, and barred users. Pure.
+"""The users that the coordinator wants at the broker: members, guests with a password, and barred users. Pure.
 
 Level-triggered: each batch of commands ends with a list of the broker's users, and the next batch mends the differences to the wishes. Wishes are
 not in the journal; their owners repeat them when a core is built. A bar ends only by `dismiss`, so that a lost journal lifts none.
@@ -6,72 +6,26 @@ not in the journal; their owners repeat them when a core is built. A bar ends on
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterator
 from itertools import islice
-from typing import Any, Final
+from typing import Final, Literal
 
-import msgspec
-from msgspec import Struct
+from fog_coordinator.state.effects import BARRED, GUEST, MEMBER, BrokerGuest, EffectQueue, UserChange
+from fog_coordinator.state.user_directories import DynamicSecurity, UserDirectory, UserListing
 
-from fog_common.errors import WireError
-from fog_coordinator.state.effects import EffectQueue, TellBroker
-
-COMMANDS: Final = "$CONTROL/dynamic-security/v1"
-RESPONSES: Final = f"{COMMANDS}/response"
 AGAIN_S: Final = 2.0
-"""Time after which a batch without an answer, or without its effect, is repeated."""
+"""Time after which a batch without its effect is repeated."""
 LATE_S: Final = 10.0
 """Time without a confirmation after which people are told."""
-USERS_PER_BATCH: Final = 20
-"""The broker writes its whole file after each command, and moves no message meanwhile."""
-BARRED: Final = "foglearn barred"
-GUEST: Final = "foglearn guest "
-_RIGHTS: Final = ("publishClientSend", "publishClientReceive", "subscribePattern")
-
-
-class BrokerGuest(Struct, frozen=True):
-    """A user with a password and these topics alone."""
-
-    password: str
-    writes: tuple[str, ...]
-    reads: tuple[str, ...]
-
-    def __repr__(self) -> str:
-        """Without the password."""
-        return f"BrokerGuest({self.writes}, {self.reads})"
-
-    @property
-    def mark(self) -> str:
-        return GUEST + hashlib.sha256(msgspec.json.encode(self)).hexdigest()[:16]
-
-
-class _Client(Struct):
-    username: str
-    textname: str = ""
-    disabled: bool = False
-
-
-class _Listing(Struct):
-    clients: list[_Client] = []
-
-
-class _Response(Struct, rename="camel"):
-    command: str = ""
-    error: str = ""
-    correlation_data: str = ""
-    data: _Listing | None = None
-
-
-class _Responses(Struct):
-    responses: list[_Response]
 
 
 class BrokerUsers:
-    """managed: the broker has the plugin; otherwise nothing is sent, and nothing is confirmed. nonce: of this core."""
+    """managed: the coordinator may change them; otherwise nothing is sent, and nothing is confirmed. nonce: of this core."""
 
-    def __init__(self, managed: bool, nonce: str, out: EffectQueue) -> None:
+    def __init__(self, managed: bool, nonce: str, out: EffectQueue, directory: UserDirectory | None = None) -> None:
         self.managed = managed
+        self._directory = directory or DynamicSecurity()
+        self._members: dict[str, str] = {}
         self._nonce, self._out = nonce, out
         self._guests: dict[str, BrokerGuest] = {}
         self._wanted: dict[str, str] = {}
@@ -88,6 +42,13 @@ class BrokerUsers:
         self._behind_since: float | None = None
         self._error = ""
 
+    def admit(self, user: str, kind: Literal["node", "device", "operator"]) -> None:
+        """Give the user the topics of its kind, if this broker needs to be told. It lifts no bar."""
+        if self._directory.needs_members:
+            self._members[user] = MEMBER + kind
+            if not self._waits:
+                self._due_at = 0.0
+
     def invite(self, user: str, guest: BrokerGuest) -> None:
         self._want(user, guest.mark)
         self._guests[user] = guest
@@ -102,7 +63,7 @@ class BrokerUsers:
 
     def is_confirmed(self, user: str) -> bool:
         """Whether the broker has the user as it was last wished."""
-        return self._marks is not None and user not in self._changed and self._marks.get(user, "") == self._wanted.get(user, "")
+        return self._marks is not None and user not in self._changed and self._marks.get(user, "") == self._goal(user)
 
     def earlier_bars(self) -> list[str]:
         """Users that the broker bars, and for which this core has no wish."""
@@ -111,13 +72,7 @@ class BrokerUsers:
     def troubles(self, now: float) -> list[str]:
         if self._behind_since is None or now < self._behind_since + LATE_S:
             return []
-        why = self._error or "no answer"
-        return [
-            (
-                f"the broker does not accept changes to its users ({why}): start it with the files of `fogctl broker init`, or set "
-                "`dynamic_security: false`"
-            )
-        ]
+        return [f"the broker does not accept changes to its users ({self._error or 'no answer'}): {self._directory.remedy}"]
 
     def on_connected(self) -> None:
         self._connected, self._marks, self._waits, self._due_at = True, None, False, 0.0
@@ -134,32 +89,27 @@ class BrokerUsers:
             return
         if self._waits:
             self._marks = None  # the batch may have had its effect
-        self._changed = list(islice(self._differing(), USERS_PER_BATCH))
+        self._changed = list(islice(self._differing(), self._directory.batch_size))
         if self._marks is not None and not self._changed:
             self._due_at = self._behind_since = None
             return
         self._batches += 1
-        self._waits, self._due_at = True, now + AGAIN_S
+        self._waits, self._due_at = True, now + self._directory.patience_s
         if self._behind_since is None:
             self._behind_since = now
-        commands = [command for user in self._changed for command in self._commands(user)]
-        commands.append({"command": "listClients", "verbose": True, "correlationData": self._batch})
-        self._out.emit(TellBroker(COMMANDS, msgspec.json.encode({"commands": commands})))
+        changes = tuple(UserChange(user, self._goal(user), self._guests.get(user)) for user in self._changed)
+        self._out.emit(self._directory.request(self._batch, changes))
 
-    def on_response(self, now: float, payload: bytes) -> None:
-        """Answers to other batches are ignored. WireError for bytes that are not an answer."""
-        try:
-            responses = msgspec.json.decode(payload, type=_Responses).responses
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise WireError(f"not an answer of the broker's plugin: {error}", "bad_broker_answer") from None
-        if not (self._waits and responses and responses[-1].correlation_data == self._batch and (listing := responses[-1].data) is not None):
+    def on_response(self, now: float, payload: bytes | UserListing) -> None:
+        """Answers to other batches are ignored. Bytes are a message of mosquitto's plugin; WireError if they are not."""
+        listing = payload if isinstance(payload, UserListing) else DynamicSecurity.listing(payload)
+        if not self._waits or listing.batch != self._batch:
             return
-        self._marks = {client.username: client.textname if client.disabled == (client.textname == BARRED) else "?" for client in listing.clients}
-        self._wanted = {user: mark for user, mark in self._wanted.items() if mark or user in self._marks}
+        marks = self._marks = listing.marks
+        self._wanted = {user: mark for user, mark in self._wanted.items() if mark or marks is None or user in marks}
         changed, self._changed, self._waits = self._changed, [], False
-        errors = [each.error for each in responses if each.error and each.command.startswith("create") and "exists" not in each.error]
-        if errors and not all(map(self.is_confirmed, changed)):
-            self._error = ascii(errors[0][:100])
+        if marks is None or (listing.error and not all(map(self.is_confirmed, changed))):
+            self._error, self._due_at = listing.error, now + AGAIN_S
         else:
             self._error, self._behind_since, self._due_at = "", None, now
 
@@ -174,29 +124,13 @@ class BrokerUsers:
             if not self._waits:
                 self._due_at = 0.0
 
+    def _goal(self, user: str) -> str:
+        """The mark that the user should have. Guests and operators that nobody wishes for go; all others stay, in case the journal was lost."""
+        if user in self._wanted:
+            return self._wanted[user] or self._members.get(user, "")
+        mark = (self._marks or {}).get(user, "")
+        return mark if mark == BARRED else self._members.get(user, "" if mark.startswith((GUEST, f"{MEMBER}operator")) else mark)
+
     def _differing(self) -> Iterator[str]:
-        if self._marks is not None:
-            yield from (user for user, mark in self._wanted.items() if self._marks.get(user, "") != mark)
-            yield from (user for user, mark in self._marks.items() if mark.startswith(GUEST) and user not in self._wanted)
-
-    def _commands(self, user: str) -> Iterator[dict[str, Any]]:
-        """Commands that replace the user's entry; the broker handles no other message between them."""
-        own_role, mark = GUEST + user, self._wanted.get(user, "")
-        yield {"command": "deleteClient", "username": user}
-        yield {"command": "deleteRole", "rolename": own_role}
-        client = {"command": "createClient", "username": user, "textname": mark}
-        if (guest := self._guests.get(user)) is not None:
-            yield _role(own_role, guest.writes, guest.reads)
-            yield {**client, "password": guest.password, "roles": [{"rolename": own_role}]}
-        elif mark:
-            yield _role(BARRED, (), ())
-            yield {**client, "roles": [{"rolename": BARRED}]}
-            yield {"command": "disableClient", "username": user}
-
-
-def _role(name: str, writes: tuple[str, ...], reads: tuple[str, ...]) -> dict[str, Any]:
-    """A role that refuses all other topics, because the plugin leaves a topic without a rule to the access list."""
-    allowed = [(right, topic) for right, topics in zip(_RIGHTS, (writes, reads, reads), strict=True) for topic in topics]
-    rules = [{"acltype": right, "topic": topic, "priority": 1, "allow": True} for right, topic in allowed]
-    rules += [{"acltype": right, "topic": "#", "priority": 0, "allow": False} for right in _RIGHTS]
-    return {"command": "createRole", "rolename": name, "acls": rules}
+        if (marks := self._marks) is not None:
+            yield from (user for user in self._wanted | self._members | marks if marks.get(user, "") != self._goal(user))

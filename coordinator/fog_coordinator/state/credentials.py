@@ -22,6 +22,8 @@ class Credentials:
     """Of the broker's listener for one-time users."""
     fleet: str = "main"
     """Whose topics those users get."""
+    rabbitmq: bool = False
+    """The broker is RabbitMQ, whose users the coordinator creates."""
 
     @property
     def seals(self) -> bool:

@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable
+from typing import Final
 
+import msgspec
 from msgspec import Struct
 
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.messages import Control, Reply
 from fog_common.wire.serving import Export, Precision, StoredFile
 from fog_common.wire.topics import CONTROL
+
+BARRED: Final = "foglearn barred"
+GUEST: Final = "foglearn guest "
+MEMBER: Final = "foglearn "
+"""Marks of users at the broker; see UserChange."""
 
 
 class Row(Struct, frozen=True):
@@ -65,6 +73,36 @@ class TellBroker(Struct, frozen=True):
         return f"TellBroker({self.topic})"
 
 
+class BrokerGuest(Struct, frozen=True):
+    """A user with a password and these topics alone."""
+
+    password: str
+    writes: tuple[str, ...]
+    reads: tuple[str, ...]
+
+    def __repr__(self) -> str:
+        """Without the password."""
+        return f"BrokerGuest({self.writes}, {self.reads})"
+
+    @property
+    def mark(self) -> str:
+        return GUEST + hashlib.sha256(msgspec.json.encode(self)).hexdigest()[:16]
+
+
+class UserChange(Struct, frozen=True):
+    user: str
+    mark: str
+    """What the user is to be: GUEST and a hash, BARRED, or MEMBER and its kind; '' deletes it."""
+    guest: BrokerGuest | None = None
+
+
+class ChangeUsers(Struct, frozen=True):
+    """Change users through the broker's management API, then list them all for Core.on_broker_users."""
+
+    batch: str
+    changes: tuple[UserChange, ...]
+
+
 class ShareResult(Struct, frozen=True):
     """Put the weights of an ended job into the store of files, from which fogctl fetches them."""
 
@@ -107,7 +145,7 @@ class CheckModel(Struct, frozen=True):
         return "float32" if self.claimed is None else self.claimed.precision
 
 
-Effect = JournalRecord | CheckModel | EraseFiles | Tell | TellBroker | Answer | ShareResult | Erase
+Effect = JournalRecord | CheckModel | EraseFiles | Tell | TellBroker | ChangeUsers | Answer | ShareResult | Erase
 
 Tables = dict[str, list[tuple[tuple[str | int, ...], bytes]]]
 """A loaded journal: table -> rows (key, body), sorted by key."""

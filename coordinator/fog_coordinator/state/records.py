@@ -6,7 +6,7 @@ has no `nodes:` is open: a node without a record is what its agent announces, an
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping
 
 import msgspec
 
@@ -47,6 +47,9 @@ class Records:
 
     def __contains__(self, node: object) -> bool:
         return node in self._records
+
+    def items(self) -> Iterable[tuple[str, NodeRecord]]:
+        return self._records.items()
 
     def get(self, node: str) -> NodeRecord | None:
         return self._records.get(node)

@@ -30,7 +30,7 @@ def init(
             metavar="ADDRESS[:PORT]",
             help="Address on which the broker listens: this machine's address on the network, or 0.0.0.0 for all interfaces.",
         ),
-    ],
+    ] = "",
     out: Annotated[Path | None, typer.Option(metavar="DIR", help="Folder for the files. It is created if needed.")] = None,
     install: Annotated[
         bool,
@@ -76,6 +76,9 @@ def init(
     close_plain: Annotated[
         bool, typer.Option("--close-plain", help="Remove the listener without TLS. Use this once all nodes have certificates.")
     ] = False,
+    rabbitmq: Annotated[
+        str, typer.Option(metavar="A,B,C", help="Write the files for a RabbitMQ cluster on these machines, in place of --listen and mosquitto.")
+    ] = "",
 ) -> None:
     """Create a CA, a mosquitto configuration with TLS, and the files for the coordinator, the operators and a cloud node.
 
@@ -85,11 +88,21 @@ def init(
     """
     from fog_common.errors import ConfigError
     from fog_common.ids import checked_id
-    from foglearn.fleet.broker_folder import COORDINATOR_FILE, DEFAULT_FLEET, Member, Plain, fleet_in, members_in, write
+    from foglearn.fleet.broker_folder import COORDINATOR_FILE, DEFAULT_FLEET, Member, Plain, cluster_in, fleet_in, members_in, write
 
     if insecure and close_plain:
         raise ConfigError("--insecure opens the listener that --close-plain removes; give one of them")
+    if rabbitmq and (listen or install):
+        raise ConfigError("--rabbitmq takes the place of --listen, and installs nothing; give --out DIR, and run the commands that it prints")
     out = _folder(out, install)
+    hosts: list[str] = []
+    if not listen:
+        from foglearn.fleet.rabbitmq import cluster
+
+        if install or not (rabbitmq := rabbitmq or ",".join(cluster_in(out))):
+            raise ConfigError("give --listen ADDRESS for mosquitto on this machine, or --rabbitmq A,B,C with --out for a cluster")
+        hosts, port = cluster(rabbitmq)
+        listen = f"{hosts[0]}:{port}" if port else hosts[0]
     fleet = checked_id(fleet_in(out) or DEFAULT_FLEET if fleet is None else fleet, "--fleet")
     agents, operators, earlier = [_agent(text) for text in node or []], [_operator(text) for text in operator or []], members_in(out)
     if not any(agent.tier == "cloud" for agent in agents):
@@ -99,13 +112,24 @@ def init(
         raise ConfigError(f"{out / COORDINATOR_FILE} lists none of the earlier operators under `operators:`; name one with --operator NAME[:ROLE]")
     operators = operators or [_operator("operator")]
     members = [Member("coordinator", "coordinator"), *operators, *agents, *map(_device, device or [])]
-    _enterable(out)
+    if not hosts:
+        _enterable(out)
     plain: Plain = "open" if insecure else "close" if close_plain else "keep"
     written = write(
-        out, listen, fleet, members, plain=plain, password_port=password_port, addresses=address or (), sites=dict(map(_site, site or []))
+        out,
+        listen,
+        fleet,
+        members,
+        plain=plain,
+        password_port=password_port,
+        addresses=address or (),
+        sites=dict(map(_site, site or [])),
+        hosts=hosts,
     )
     written["start"] = [_program(), "-c", written.pop("conf")]
-    if install:
+    if hosts:
+        written |= {"start": ["rabbitmq-server"], "apparmor": []}
+    elif install:
         written["installed"] = _install(out, members)
     else:
         written["apparmor"] = _confinement(out)
@@ -275,7 +299,7 @@ def _instructions(written: dict[str, Any]) -> list[str]:
         for section, entries in written["unrecorded"].items():
             lines += [f"{section}:", *(f"  {line}" for line in roster.listed(entries))]
     elif newcomers and not coordinator["new"] and "installed" not in written:
-        people = any(member["kind"] == "operator" for member in newcomers)
+        people = any(member["kind"] == "operator" or (member["kind"] == "device" and written["rabbitmq"]) for member in newcomers)
         lines += ["", f"# if the coordinator is already running, restart it{'' if people else ', or admit the new ones at once'}"]
         if not people:
             for member in newcomers:
@@ -289,12 +313,29 @@ def _instructions(written: dict[str, Any]) -> list[str]:
 def _starts(written: dict[str, Any], files: dict[str, str]) -> list[str]:
     again = "" if written["members"][0]["new"] else "; if it is already running, restart it, and its clients will reconnect"
     lines = [f"# {line}" for line in written["apparmor"]]
-    lines += [f"# on this machine: the broker{again}", shlex.join(written["start"]), "", "# on this machine, in other terminals"]
+    lines += _cluster_starts(written["rabbitmq"]) or [f"# on this machine: the broker{again}", shlex.join(written["start"]), ""]
+    lines += ["# on this machine, in other terminals"]
     for member in written["members"]:
         if member["kind"] == "coordinator":
             lines.append(f"fog-coordinator run --config {files[member['name']]}")
         elif member["tier"] == "cloud":
             lines.append(f"fog-agent run --config {files[member['name']]}")
+    return lines
+
+
+def _cluster_starts(nodes: list[dict[str, str]]) -> list[str]:
+    lines = []
+    for node in nodes:
+        host, name = node["host"], Path(node["folder"]).name
+        lines += [
+            f"scp -r {shlex.quote(node['folder'])} {host}:",
+            f"# on {host}, unless its node runs already (see `fogctl docs cluster`)",
+            "sudo systemctl stop rabbitmq-server",
+            f"sudo install -o rabbitmq -m 600 -t /etc/rabbitmq {name}/*",
+            f"sudo install -o rabbitmq -m 400 {name}/erlang.cookie /var/lib/rabbitmq/.erlang.cookie",
+            "sudo systemctl start --no-block rabbitmq-server",
+            "",
+        ]
     return lines
 
 

@@ -28,6 +28,8 @@ LONGEST: Final = 256 * 1024
 SHORTEST: Final = 4096
 ENVELOPE: Final = 128
 """Most that an echo adds to its filler, in bytes."""
+NODE_S: Final = 3.0
+"""Seconds that each node of a cluster gets to answer."""
 SILENCE_S: Final = 0.5
 """Seconds after our own message within which a forged or an overtaken one is noticed."""
 
@@ -113,6 +115,7 @@ def fleet(session: Session) -> Iterator[Check]:
         with session.client() as client:
             anonymous = not (settings.broker.username or settings.broker.tls_cert)
             yield Check("broker", "ok", f"{client.where}, as {'an anonymous user' if anonymous else settings.user}")
+            yield from _cluster(settings, client.timeout_s)
             yield from _messages(client, anonymous)
             yield from _coordinator(client)
     except Refused as error:
@@ -123,6 +126,22 @@ def fleet(session: Session) -> Iterator[Check]:
         )
     except FogError as error:
         yield Check("broker", "failed", str(error), "", error.exit_code)
+
+
+def _cluster(settings: Settings, timeout_s: float) -> Iterator[Check]:
+    """Check each node of `broker.hosts` by itself."""
+    from msgspec.structs import replace
+
+    from foglearn.client import Client
+
+    for endpoint in settings.broker.endpoints if settings.broker.hosts else ():
+        try:
+            with Client(replace(settings, broker=endpoint), min(timeout_s, NODE_S)):
+                yield Check("broker node", "ok", endpoint.where)
+        except FogError as error:
+            yield Check(
+                "broker node", "warning", str(error).partition("; is it")[0], "clients use the other nodes; a cluster needs more than half of them"
+            )
 
 
 def _protection(settings: Settings) -> Iterator[Check]:
@@ -147,8 +166,8 @@ def _messages(client: Client, anonymous: bool) -> Iterator[Check]:
         )
         return
     began = time.monotonic()
-    own, forged = client.echo("own"), client.echo("forged", sender="doctor-forged")
-    took = client.hear({own, forged}, until={own}, at_most_s=client.timeout_s)
+    own = client.echo("own")
+    took = client.hear({own}, until={own}, at_most_s=client.timeout_s)
     if own not in took:
         yield Check(
             "round trip",
@@ -158,9 +177,9 @@ def _messages(client: Client, anonymous: bool) -> Iterator[Check]:
         )
         return
     yield Check("round trip", "ok", f"{(took[own] - began) * 1000:.1f} ms")
-    if forged not in took:
-        took |= client.hear({forged}, until={forged}, at_most_s=SILENCE_S)
-    if forged in took:
+    length = _length(client)  # first, because a forgery may cost the connection
+    forged = client.echo("forged", sender="doctor-forged")
+    if client.hear({forged}, until={forged}, at_most_s=took[own] - began + SILENCE_S):
         open_door = "anybody may send in anybody's name" if anonymous else "a message in another's name was delivered"
         yield Check(
             "access list",
@@ -170,7 +189,7 @@ def _messages(client: Client, anonymous: bool) -> Iterator[Check]:
         )
     else:
         yield Check("access list", "ok", "a message in another's name was dropped")
-    yield _length(client)
+    yield length
 
 
 def _length(client: Client) -> Check:
@@ -215,6 +234,6 @@ def _coordinator(client: Client) -> Iterator[Check]:
         found = f"its configuration has no {' and no '.join(f'`{name}:`' for name in body.open)}: {'; '.join(lacks[name] for name in body.open)}"
         yield Check("trust", "warning", found, "fine for a test on one machine; for a network see `fogctl docs coordinator` and `fogctl broker init`")
     if body.disk:
-        yield Check("disk", "failed", body.disk, "the coordinator notices by itself when there is room; see `fogctl docs coordinator`")
+        yield Check("disk", "failed", body.disk, "the coordinator notices by itself when it can store again; see `fogctl docs coordinator`")
     yield from (Check("clocks", *finding) for finding in compared(body, time.time()))
     yield from (Check("node", "warning", trouble) for trouble in body.troubles if trouble != body.disk)

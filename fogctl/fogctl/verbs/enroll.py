@@ -98,12 +98,13 @@ def invite(client: Client, question: EnrolNodes, host: str = "") -> tuple[Ticket
             f"the coordinator would issue certificates that ended on {utc(body.certificate_ends_at)}, and this machine's clock says {utc(now)}; "
             "set the wrong clock (`fogctl doctor` compares them), and enrol again"
         )
+    endpoints = settings.broker.endpoints
     return body, [
         Invitation(
             ticket.node,
             settings.fleet,
-            host or settings.broker.host,
-            settings.broker.port,
+            host or ",".join(each.host for each in endpoints if each.port == endpoints[0].port),
+            endpoints[0].port,
             body.password_port,
             ca_key,
             ticket.secret,

@@ -198,6 +198,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fog_sim.costs.torch_backend", backend)
     monkeypatch.setattr("fogctl.verbs.broker._enterable", lambda folder: None)
     monkeypatch.setattr("fogctl.verbs.broker._program", lambda: "mosquitto")
+    terminal.type("sweep fog.yaml --grid train.rounds=1,2 --seeds 2 --links sites --fresh")
     terminal.type("sim fog.yaml --links sites", "broker init --listen 192.0.2.1 --out broker --node pi-1 --device cam-1")
     advice = "fine for a test on one machine; for a network use the files of `fogctl broker init`"
     monkeypatch.setattr("fogctl.verbs.doctor.machine", lambda: [Check("python", "ok", "3.12.1, 64 bit")])

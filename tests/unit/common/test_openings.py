@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import logging
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from fog_agent.core import AgentCore
 from fog_agent.daemon import Daemon
 from fog_coordinator.shell import app as coordinator_app
 from fog_coordinator.shell import config as coordinator
+from fog_coordinator.shell import process
 
 
 def written(folder: Path, text: str) -> Path:
@@ -40,7 +42,7 @@ def nullable(kind: Any, key: str = "") -> set[str]:
 def test_every_key_that_takes_null_is_known_to_open_access_or_not():
     harmless = ("energy.", "links.", "providers", "sd_card")
     assert {key for key in nullable(kinds.type_info(agent.AgentConfig)) if not key.startswith(harmless)} == set(agent.OPENINGS)
-    assert nullable(kinds.type_info(coordinator.CoordinatorConfig)) == set(coordinator.OPENINGS) - {"metrics.host"}
+    assert nullable(kinds.type_info(coordinator.CoordinatorConfig)) - {"store", "rabbitmq"} == set(coordinator.OPENINGS) - {"metrics.host"}
 
 
 @pytest.mark.parametrize(
@@ -99,8 +101,8 @@ def test_a_coordinator_warns_and_its_check_asks(
     path = written(tmp_path, text)
     question = f"{path}:2: {key}: this key has no value"
     assert coordinator_app._run(["check", "--config", str(path)]) == 2 and question in capsys.readouterr().err
-    monkeypatch.setattr(coordinator_app.Service, "run", lambda service: 0)
-    monkeypatch.setattr(coordinator_app.Scrapes, "serve", lambda *arguments: None)
+    monkeypatch.setattr(process.Service, "run", lambda service: 0)
+    monkeypatch.setattr(process.Scrapes, "serve", lambda *arguments: io.StringIO())
     for name in ("log_to_stderr", "stop_on_signals"):
         monkeypatch.setattr(coordinator_app, name, lambda *arguments: None)
     with caplog.at_level(logging.WARNING):

@@ -158,6 +158,8 @@ ALLOWED = {
     "learning/fog_learning/training/flower.py": {"time.time"},  # Flower stamps a message, and the reply to it, in one process
     "sim/fog_sim/runs/store.py": {"time.time"},  # the age of files that were left behind
     "common/fog_common/bus/tls.py": {"time.time", "time.strftime"},  # whether the clock is set; the date in an error
+    "coordinator/fog_coordinator/shell/lease.py": {"datetime"},  # a duration
+    "coordinator/fog_coordinator/shell/object_store.py": {"datetime"},  # the same
     "common/fog_common/identity/authority.py": {"datetime"},  # the dates in certificates, which are given
     "common/fog_common/identity/findings.py": {"time.time", "time.gmtime", "time.strftime"},  # the end of a certificate, in a check
     "agent/fog_agent/identity/asking.py": {"time.time"},  # the words for a line that the broker refuses

@@ -1,0 +1,153 @@
+"""Files of a RabbitMQ 4 cluster for a fleet: one folder for each of its nodes."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import ipaddress
+import json
+import secrets
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from fog_common.errors import ConfigError
+from fog_common.ids import COORDINATOR
+from fog_common.program.credentials import write_whole
+from fog_coordinator.shell.config import RabbitMQConfig
+from fog_coordinator.shell.rabbitmq import RESOURCES, topic_permissions
+from foglearn.fleet.identities import Identities
+from foglearn.fleet.mosquitto import Listeners, listen_address
+
+ETC: Final = "/etc/rabbitmq"
+"""Where a node's folder belongs on its machine."""
+COOKIE_FILE: Final = "erlang.cookie"
+
+
+def cluster(text: str) -> tuple[list[str], int]:
+    """'a,b,c' or 'a:8883,b,c' -> (hosts, their port or 0). ConfigError for hosts that cannot form a cluster."""
+    addresses = [listen_address(each) for each in text.split(",")]
+    hosts, ports = [host for host, _ in addresses], {port for _, port in addresses if port}
+    if len(set(hosts)) < len(hosts) or len(ports) > 1 or len(hosts) > 16:
+        raise ConfigError(f"--rabbitmq {text}: name each machine once, 16 at most; they all listen on the same port")
+    if len(hosts) == 2:
+        raise ConfigError(f"--rabbitmq {text}: a cluster needs more than half of its nodes, so two fail more often than one; name three")
+    if any(":" in host or host == "0.0.0.0" for host in hosts) or len({"." in host for host in hosts}) > 1:
+        raise ConfigError(f"--rabbitmq {text}: name the machines by their IPv4 addresses or full names, or else all by names without a dot")
+    return hosts, max(ports, default=0)
+
+
+def hashed(user: str, password: str) -> str:
+    """The password in RabbitMQ's form: four bytes of salt, then SHA-256 of salt and password.
+
+    The passwords are random, so the salt need not be. A new hash in each run would make the coordinator disconnect every device.
+    """
+    salt = hashlib.sha256(user.encode()).digest()[:4]
+    return base64.b64encode(salt + hashlib.sha256(salt + password.encode()).digest()).decode()
+
+
+def path(folder: Path, host: str) -> Path:
+    return folder / f"rabbitmq-{host}"
+
+
+def write(identities: Identities, fleet: str, hosts: Sequence[str], listeners: Listeners, admin: RabbitMQConfig, aliases: Sequence[str]) -> None:
+    """Write the folders. aliases: further names for the certificate, which all nodes share."""
+    keys = identities.of("broker", "broker", list(dict.fromkeys([*hosts, *aliases, *identities.hosts_of("broker")])))
+    cookie = next((file.read_text() for file in identities.folder.glob(f"rabbitmq-*/{COOKIE_FILE}")), secrets.token_hex(24))
+    shared = {Path(file).name: Path(file).read_text() for file in (keys.ca, keys.certificate, keys.key)}
+    shared |= {COOKIE_FILE: cookie, "definitions.json": definitions(fleet, admin)}
+    for host in hosts:
+        (folder := path(identities.folder, host)).mkdir(mode=0o700, exist_ok=True)
+        for name, text in (shared | configuration(host, hosts, listeners, admin.port)).items():
+            write_whole(folder / name, text, secret=True)
+
+
+def definitions(fleet: str, admin: RabbitMQConfig) -> str:
+    """A node imports these at every start, which would undo a revocation. So they hold only the coordinator, which creates all other users."""
+    own = {"user": COORDINATOR, "vhost": "/"}
+    content = {
+        "vhosts": [{"name": "/"}],
+        "users": [
+            {"name": admin.username, "password_hash": hashed(admin.username, admin.password), "tags": ["administrator"]},
+            {"name": COORDINATOR, "password_hash": "", "tags": []},
+        ],
+        "permissions": [own | RESOURCES],
+        "topic_permissions": [own | topic_permissions(fleet, "coordinator")],
+        "policies": [
+            {
+                "name": "foglearn",
+                "vhost": "/",
+                "pattern": "^mqtt-subscription-",
+                "apply-to": "classic_queues",
+                "definition": {"max-length-bytes": 1 << 28},
+            }
+        ],
+    }
+    return json.dumps(content, indent=1) + "\n"
+
+
+def configuration(host: str, hosts: Sequence[str], listeners: Listeners, management_port: int) -> dict[str, str]:
+    """File name -> text, for one node. With an address it listens only there; with a name, on all interfaces."""
+    try:
+        address = str(ipaddress.ip_address(host))
+    except ValueError:
+        address = "0.0.0.0"
+    peers = "".join(f"cluster_formation.classic_config.nodes.{number} = {_node(each)}\n" for number, each in enumerate(hosts, 1))
+    tls = "{0}.cacertfile = {1}/ca.crt\n{0}.certfile = {1}/broker.crt\n{0}.keyfile = {1}/broker.key\n{0}.verify = verify_peer"
+    conf = f"""\
+# One node of a RabbitMQ 4 cluster for foglearn, as `fogctl broker init --rabbitmq` writes it.
+cluster_formation.peer_discovery_backend = classic_config
+{peers}distribution.listener.interface = {address}
+# Seconds after which a silent node counts as down.
+net_ticktime = 20
+definitions.import_backend = local_filesystem
+definitions.local.path = {ETC}/definitions.json
+
+# Only MQTT, and only with TLS. A client's certificate names its user; devices and nodes that enrol have passwords.
+listeners.tcp = none
+mqtt.listeners.tcp = none
+mqtt.listeners.ssl.1 = {address}:{listeners.certificates}
+mqtt.listeners.ssl.2 = {address}:{listeners.passwords}
+{tls.format("ssl_options", ETC)}
+ssl_options.fail_if_no_peer_cert = false
+ssl_cert_login_from = common_name
+mqtt.ssl_cert_login = true
+mqtt.allow_anonymous = false
+# A refused message or subscription does not cost the connection, as with mosquitto.
+mqtt.disconnect_on_unauthorized = false
+
+# Chunks are at most 256 KiB and control messages 1 MB.
+mqtt.max_packet_size_authenticated = 2000000
+mqtt.max_session_expiry_interval_seconds = 3600
+# The coordinator gets several messages from every node at once when it starts.
+mqtt.prefetch = 200
+mqtt.mailbox_soft_limit = 1000
+# RabbitMQ keeps retained messages on one node alone, where they go stale. The coordinator asks the agents instead.
+mqtt.retained_message_store = rabbit_mqtt_retained_msg_store_noop
+
+# The coordinator manages the users here, with its certificate and a password.
+management.ssl.ip = {address}
+management.ssl.port = {management_port}
+{tls.format("management.ssl", ETC)}
+management.ssl.fail_if_no_peer_cert = true
+management_agent.disable_metrics_collector = true
+"""
+    arguments = f"-proto_dist inet_tls -ssl_dist_optfile {ETC}/inter_node_tls.config"
+    environment = f"""\
+NODENAME={_node(host)}
+USE_LONGNAME={str("." in host).lower()}
+SERVER_ADDITIONAL_ERL_ARGS="{arguments}"
+CTL_ERL_ARGS="{arguments}"
+"""
+    between = f"""\
+%% Between the nodes, a client verifies the server's certificate, and then proves that it knows the Erlang cookie.
+[{{server, [{{certfile, "{ETC}/broker.crt"}}, {{keyfile, "{ETC}/broker.key"}}, {{verify, verify_none}}]}},
+ {{client, [{{cacertfile, "{ETC}/ca.crt"}}, {{verify, verify_peer}}]}}].
+"""
+    plugins = "[rabbitmq_management,rabbitmq_mqtt].\n"
+    return {"rabbitmq.conf": conf, "rabbitmq-env.conf": environment, "inter_node_tls.config": between, "enabled_plugins": plugins}
+
+
+def _node(host: str) -> str:
+    """The part before the @ differs too, so that several nodes can share a machine and its port mapper."""
+    return f"fog-{host.replace('.', '-')}@{host}"

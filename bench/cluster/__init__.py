@@ -1,0 +1,1 @@
+"""A fleet on three RabbitMQ nodes, PostgreSQL and an S3 store, all on loopback. Read `fleet.py` first."""

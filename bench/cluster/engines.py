@@ -1,0 +1,181 @@
+"""RabbitMQ, PostgreSQL and SeaweedFS as child processes that listen on loopback alone. `make test-cluster` installs them."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import random
+import shutil
+import signal
+import socket
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+
+from fog_common.errors import FogError
+from fog_common.program.ports import free_port
+from fog_coordinator.shell.config import StoreConfig
+from fog_coordinator.shell.journal import count_rows
+from fog_coordinator.shell.object_store import open_store
+from foglearn.fleet import rabbitmq
+from foglearn.fleet.identities import Identities
+
+PREFIX: Final = Path(os.environ.get("CLUSTER_ENGINES") or Path(__file__).parents[2] / "build" / "cluster")
+PATIENCE_S: Final = 120.0
+
+
+def wait_until(done: Callable[[], object], what: str, patience_s: float = PATIENCE_S) -> float:
+    """Ask until the answer is true, through errors of a service that is away. Returns the seconds that it took."""
+    began, last = time.monotonic(), ""
+    while True:
+        try:
+            if done():
+                return time.monotonic() - began
+        except (OSError, FogError) as error:
+            last = f": {error}"
+        if time.monotonic() > began + patience_s:
+            raise TimeoutError(f"{what}: not within {patience_s:.0f} s{last}")
+        time.sleep(0.05)
+
+
+def loopback_hosts(count: int) -> list[str]:
+    """Addresses that stand for machines, so that each service has its usual port."""
+    network = f"127.{random.SystemRandom().randrange(1, 255)}.{os.getpid() % 256}"
+    return [f"{network}.{number + 1}" for number in range(count)]
+
+
+def listens(host: str, port: int) -> bool:
+    with socket.create_connection((host, port), 1.0):
+        return True
+
+
+class Engine:
+    """A server that can be killed and started again. It gets none of this process's environment."""
+
+    def __init__(self, folder: Path, command: Sequence[object], ready: Callable[[], object], user: str | None = None, **variables: object) -> None:
+        folder.mkdir(parents=True, exist_ok=True)
+        self.folder, self.ready, self._command = folder, ready, command
+        variables |= {"PATH": f"{PREFIX}/bin:/usr/bin:/bin", "HOME": folder, "LANG": "C.UTF-8"}
+        self.options: dict[str, Any] = {"env": {key: str(value) for key, value in variables.items()}, "cwd": folder, "user": user}
+        self.process: subprocess.Popen[bytes] | None = None
+
+    def start(self) -> None:
+        if self.process is None:
+            command = ["setpriv", "--pdeathsig", "KILL", *map(str, self._command)]
+            with (self.folder / "log.txt").open("ab") as log:
+                self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True, **self.options)
+
+    def wait(self) -> None:
+        def ready() -> object:
+            if self.process is None or self.process.poll() is not None:
+                raise RuntimeError(f"{self.folder.name} has ended: {(self.folder / 'log.txt').read_text()[-2000:]}")
+            return self.ready()
+
+        wait_until(ready, f"the start of {self.folder.name}")
+
+    def family(self) -> list[psutil.Process]:
+        return [own := psutil.Process(self.process.pid), *own.children(recursive=True)] if self.process and self.process.poll() is None else []
+
+    def kill(self) -> None:
+        """kill -9, with its children."""
+        if self.process is not None:
+            self.process.send_signal(signal.SIGSTOP)  # it forks no more
+            for each in self.family():
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    each.kill()
+            self.process.wait()
+            self.process = None
+
+
+def rabbitmq_cluster(lan: Path, hosts: Sequence[str], folder: Path) -> list[Engine]:
+    """Erlang's port mapper, then a node for each host, on the files that `fogctl broker init` has written to `lan`."""
+    port = free_port()
+    mapper: dict[str, Any] = {"ERL_EPMD_ADDRESS": ",".join(hosts), "ERL_EPMD_PORT": port}
+
+    def node(host: str) -> Engine:
+        (own := folder / f"rabbitmq-{host}").mkdir()
+        for file in rabbitmq.path(lan, host).iterdir():
+            (own / file.name).write_text(file.read_text().replace(rabbitmq.ETC, str(own)))
+        (own / rabbitmq.COOKIE_FILE).rename(own / ".erlang.cookie").chmod(0o400)
+        return Engine(
+            own,
+            [PREFIX / "lib/rabbitmq/sbin/rabbitmq-server", "-noinput"],
+            lambda: listens(host, 8883) and listens(host, 15671),
+            ERL_AFLAGS=f"-start_epmd false -kernel inet_dist_use_interface {{{host.replace('.', ',')}}}",  # for its helper nodes, too
+            RABBITMQ_ALLOW_INPUT=1,  # the script then becomes the server
+            RABBITMQ_DIST_PORT=free_port(),
+            RABBITMQ_SCHEDULER_BIND_TYPE="u",
+            RABBITMQ_CONF_ENV_FILE=own / "rabbitmq-env.conf",
+            RABBITMQ_CONFIG_FILE=own / "rabbitmq.conf",
+            RABBITMQ_ENABLED_PLUGINS_FILE=own / "enabled_plugins",
+            RABBITMQ_MNESIA_BASE=own / "data",
+            RABBITMQ_LOG_BASE=own,
+            **mapper,
+        )
+
+    return [Engine(folder / "epmd", ["epmd"], lambda: listens(hosts[0], port), **mapper), *map(node, hosts)]
+
+
+def postgresql(folder: Path) -> tuple[Engine, str]:
+    """The server and the URL of its database. It refuses to run as root, so the user nobody must then be able to reach the folder."""
+    port, user = free_port(), "nobody" if os.geteuid() == 0 else None
+    url = f"postgresql://fog:database-secret@127.0.0.1:{port}/postgres"
+    engine = Engine(folder, ["postgres", "-D", "data", "-h", "127.0.0.1", "-p", port, "-k", ""], lambda: count_rows(url), user)
+    (folder / "password").write_text("database-secret")
+    if user:
+        shutil.chown(folder, user)
+    subprocess.run(
+        ["initdb", "-D", "data", "-U", "fog", "--pwfile=password", "-A", "scram-sha-256"], check=True, stdout=subprocess.DEVNULL, **engine.options
+    )
+    return engine, url
+
+
+def seaweedfs(folder: Path, identities: Identities) -> tuple[Engine, StoreConfig]:
+    """The server, with TLS, and the access to its bucket, which the first write creates."""
+    host, ports = "127.0.0.1", {f"{part}.port{grpc}": free_port() for part in ("master", "volume", "filer", "s3") for grpc in ("", ".grpc")}
+    keys = identities.of("store", "broker", [host])
+    config = StoreConfig("s3://fog/models", f"https://{host}:{ports['s3.port']}", access_key="fog", secret_key="store-secret", tls_ca=keys.ca)
+
+    def ready() -> bool:
+        store = open_store(config, "probe")
+        store.write("0" * 64, folder / "s3.json")
+        return bool(store.read("0" * 64, 0, 1))
+
+    flags = f"""-dir=. -ip={host} -ip.bind={host} -master.telemetry=false -master.peers=none -master.volumeSizeLimitMB=256 -volume.max=64
+        -filer.localSocket=filer.sock -s3 -s3.config=s3.json -s3.port.iceberg=0 -s3.localSocket=s3.sock"""
+    flags += "".join(f" -{name}={port}" for name, port in ports.items())
+    engine = Engine(folder, ["weed", "server", *flags.split(), f"-s3.cert.file={keys.certificate}", f"-s3.key.file={keys.key}"], ready)
+    user = {
+        "name": "fog",
+        "credentials": [{"accessKey": config.access_key, "secretKey": config.secret_key}],
+        "actions": ["Admin", "Read", "Write", "List"],
+    }
+    (folder / "s3.json").write_text(json.dumps({"identities": [user]}))
+    return engine, config
+
+
+@contextlib.contextmanager
+def running(*engines: Engine) -> Iterator[None]:
+    try:
+        for engine in engines:
+            engine.start()
+        for engine in engines:
+            engine.wait()
+        yield
+    finally:
+        for engine in reversed(engines):
+            engine.kill()
+
+
+@contextlib.contextmanager
+def scratch() -> Iterator[Path]:
+    """A folder that PostgreSQL's user can pass through. After an error it stays, with the logs."""
+    (folder := Path(tempfile.mkdtemp(prefix="foglearn-cluster-"))).chmod(0o711)
+    yield folder
+    shutil.rmtree(folder)

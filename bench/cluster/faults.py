@@ -1,0 +1,166 @@
+"""Faults against a ClusterFleet that trains and serves. A loss raises AssertionError; times are returned."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import signal
+import sys
+import threading
+import time
+import urllib.request
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
+from random import Random
+from typing import Any, Final, TypeVar
+
+import foglearn
+from bench.cluster.engines import wait_until
+from bench.cluster.fleet import ClusterFleet
+from fog_common.errors import Unreachable
+from foglearn.following import brief, whole_status
+
+T = TypeVar("T")
+FAULTS: Final = ("broker node", "leader killed", "leader frozen", "database", "store")
+
+
+def job_file(fleet: ClusterFleet, name: str, rounds: int, seed: int = 0) -> dict[str, Any]:
+    model = {"name": "mlp", "hidden": [32]}
+    return {
+        "name": name,
+        "method": {"name": "fedavg"},
+        "model": model,
+        "nodes": {"count": len(fleet.agents)},
+        "train": {"rounds": rounds},
+        "seed": seed,
+    }
+
+
+def check_whole(job: foglearn.Job, file: dict[str, Any], stopped: bool = False) -> str:
+    """The job has every round, and the weights of a run in one process. Returns their digest.
+
+    stopped: the weights may be those of one more round, whose evaluation the stop has cut short.
+    """
+    digest, rounds = job.result().digest, [(each["round"], each["updates"]) for each in job.history()]
+    missing = {(number + 1, file["nodes"]["count"]) for number in range(file["train"]["rounds"])} ^ set(rounds)
+    assert not missing, f"{job.name}: these (round, updates) differ: {sorted(missing)[:10]}"
+    references = (foglearn.simulate(file, changes={"train.rounds": len(rounds) + more}, local=True) for more in ((1, 0) if stopped else (0,)))
+    assert any(digest == run.result().digest for run in references), f"{job.name} has other weights than without faults"
+    return digest
+
+
+def check_downloads(fleet: ClusterFleet, digests: dict[str, str]) -> None:
+    """digests: job -> that of its result, which is also the only version of the model of that name."""
+    with fleet.connect() as operator:
+        for name, digest in digests.items():
+            assert operator.job(name).result().digest == digest, name
+            version = operator.models.show(name)
+            assert (version.number, version.source.digest) == (1, digest) and operator.models.pull(name, fleet.folder / "pulled"), name
+
+
+@contextlib.contextmanager
+def repeatedly(ask: Callable[[], T]) -> Iterator[list[T]]:
+    """Collect answers on a thread, five a second. Its error is raised on leaving."""
+    answers, stop = list[T](), threading.Event()
+
+    def work() -> None:
+        while not stop.wait(0.2):
+            with contextlib.suppress(Unreachable):
+                answers.append(ask())
+
+    with ThreadPoolExecutor(1) as thread:
+        done = thread.submit(work)
+        try:
+            yield answers
+        finally:
+            stop.set()
+        done.result()
+
+
+def broker_kills(fleet: ClusterFleet, count: int) -> dict[str, float]:
+    """kill -9 of the broker's nodes in turn, during one sealed job."""
+    with fleet.connect() as operator, fleet.client() as client:
+        job = operator.submit(job_file(fleet, "kills", 100_000))
+
+        def advance() -> None:
+            goal = job.status().round + 50
+            wait_until(lambda: job.status().round > goal, "further rounds")
+
+        advance()
+        with repeatedly(lambda: (brief(client, job.name).round, time.monotonic())) as seen:
+            for number in range(count):
+                fleet.nodes[number % len(fleet.nodes)].kill()
+                advance()
+                fleet.mend()
+        job.stop()
+        closed_at = {each.round: each.wall_s for each in whole_status(client, job.name).history}
+        check_whole(job, job_file(fleet, "kills", max(closed_at)), stopped=True)
+    zero = min(at - closed_at[shown] for shown, at in seen if shown in closed_at)
+    return {
+        "kills": count,
+        "rounds": len(closed_at),
+        "longest time between rounds, s": max(later - earlier for earlier, later in pairwise(closed_at.values())),
+        "oldest round in the status, s": max(until - zero - closed_at[shown] for (shown, _), (_, until) in pairwise(seen)),
+    }
+
+
+def takeovers(fleet: ClusterFleet, count: int) -> dict[str, float]:
+    """kill -9 of the leader right after a job's end, until the standby has sent that result. All earlier ones must download too."""
+    digests, times = {}, []
+    with fleet.connect() as operator:
+        for number in range(count):
+            job = operator.submit(job_file(fleet, f"takeover-{number}", 3, number)).wait()
+            digests[job.name] = job.result().digest
+            fleet.kill(fleet.leader)
+            times.append(wait_until(job.result, "the result from the standby"))
+            check_downloads(fleet, digests)
+            fleet.mend()
+    return {"takeovers": count, "slowest takeover, s": max(times)}
+
+
+def schedules(fleet: ClusterFleet, count: int, first: int = 0) -> dict[str, float]:
+    """Each schedule is a job with one to three overlapping faults at seeded times. A served model is asked throughout."""
+    digests, dealt = {}, Counter[str]()
+    with fleet.connect() as operator:
+        operator.submit(job_file(fleet, "served", 3)).wait()
+        service = operator.serve("served").wait()
+        serving = service.status().serving
+        assert serving is not None
+        url = next(f"{node.url.partition('/v2')[0]}/v2/models/served/infer" for node in serving.nodes if node.url)
+        with repeatedly(lambda: _infer(url)) as answers:
+            for seed in range(first, first + count):
+                random = Random(seed)
+                faults, file = random.sample(FAULTS, random.randint(1, 3)), job_file(fleet, f"schedule-{seed}", random.randint(30, 150), seed)
+                sys.stderr.write(f"schedule {seed}: {', '.join(faults)}\n")
+                leader, job = fleet.leader, operator.submit(file)
+                for fault in faults:
+                    time.sleep(random.uniform(0.0, 2.5))
+                    _inject(fleet, fault, leader, random)
+                time.sleep(random.uniform(0.0, 8.0))  # shorter or longer than the lease
+                if leader in fleet.processes:
+                    fleet.processes[leader].send_signal(signal.SIGCONT)
+                fleet.mend()
+                digests[job.name] = check_whole(job.wait(timeout=120), file)
+                fleet.check()
+                dealt.update(faults)
+        service.stop()
+    check_downloads(fleet, digests)
+    assert len(set(answers)) == 1, "the served model has given different answers"
+    return {"schedules": count, **dealt, "requests, all answered": len(answers)}
+
+
+def _inject(fleet: ClusterFleet, fault: str, leader: str, random: Random) -> None:
+    if not fault.startswith("leader"):
+        {"broker node": random.choice(fleet.nodes), "database": fleet.database, "store": fleet.store}[fault].kill()
+    elif fault == "leader killed":
+        fleet.kill(leader)
+    elif leader in fleet.processes:
+        fleet.processes[leader].send_signal(signal.SIGSTOP)
+
+
+def _infer(url: str) -> str:
+    body = json.dumps({"inputs": [{"name": "input", "shape": [1, 1, 8, 8], "datatype": "FP32", "data": [0.5] * 64}]}).encode()
+    with urllib.request.urlopen(urllib.request.Request(url, body, {"Content-Type": "application/json"}), timeout=30) as answer:
+        return repr(json.load(answer)["outputs"])

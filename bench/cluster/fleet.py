@@ -1,0 +1,108 @@
+"""The set-up of docs/how-to/cluster.md on one machine: the files of `fogctl broker init --rabbitmq`, two coordinators and agents, all real processes."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import urllib.error
+import urllib.request
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final, Self
+
+import yaml
+
+import foglearn
+from bench.cluster import engines
+from bench.cluster.engines import wait_until
+from fog_common.ids import CLOUD_SITE, COORDINATOR
+from fog_common.program.ports import free_port
+from fog_common.wire.api.fleet import Pong
+from fog_common.wire.api.verbs import Ping
+from foglearn.fleet import broker_folder
+from foglearn.fleet.broker_folder import Member
+from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
+from foglearn.fleet.tls_fleet import TlsFleet
+from foglearn.keys import write_new_key
+
+COORDINATORS: Final = ("first", "second")
+
+
+class ClusterFleet(TlsFleet):
+    def __init__(self, folder: Path, agents: int, members: Sequence[Member] = (), **options: Any) -> None:
+        """members: further users, which run nothing."""
+        super().__init__(folder, agents, log_level="INFO", **options)
+        self.hosts, self.ports = engines.loopback_hosts(3), {name: free_port() for name in COORDINATORS}
+        nodes = [Member(node, "node", *place) for node, place in self.places().items()]
+        everybody = [Member(COORDINATOR, "coordinator"), Member("operator", "operator"), *nodes, *members]
+        self.password_port = broker_folder.write(self.lan, self.hosts[0], self.fleet, everybody, hosts=self.hosts)["ports"]["passwords"]
+        self.mapper, *self.nodes = engines.rabbitmq_cluster(self.lan, self.hosts, folder)
+        self.database, self.journal = engines.postgresql(folder / "postgresql")
+        self.store, self.store_config = engines.seaweedfs(folder / "seaweedfs", self.identities)
+        self.engines = [self.mapper, *self.nodes, self.database, self.store]
+        self.operator_file = self.lan / Member("operator", "operator").file
+
+    def __enter__(self) -> Self:
+        """The engines must run already."""
+        write_new_key(self.signing_key)
+        try:
+            self.mend()
+            if self._start_agents:
+                if self._backend == "torch":
+                    self.start_spawner()
+                for node in (CLOUD_NODE, *self.agents):
+                    self.start_agent(node)
+                with self.client() as client:
+                    self.wait_for_nodes(client, len(self.agents) + 1)
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def mend(self) -> None:
+        """Start what was killed, and wait until one coordinator serves and the other stands by."""
+        for engine in self.engines:
+            engine.start()
+        self.database.wait()
+        for name in COORDINATORS:
+            if name not in self.processes:
+                self.spawn(name, [sys.executable, "-m", "fog_coordinator.shell.app", "run", "--config", str(self.coordinator_file(name))])
+        for engine in self.engines:
+            engine.wait()
+        wait_until(lambda: sorted(self.state(name).split()[0] for name in COORDINATORS) == ["ready", "standing"], "a leader and a standby")
+        wait_until(self.ping, "an answer")
+
+    def coordinator_file(self, name: str) -> Path:
+        config = yaml.safe_load((self.lan / broker_folder.COORDINATOR_FILE).read_text()) | self._coordinator_options
+        config |= {"journal": self.journal, "store": self.store_config, "state_dir": str(self.folder / name), "metrics": {"port": self.ports[name]}}
+        return LocalFleet._write(self, f"{self.lan.name}/{name}", config)
+
+    def state(self, name: str) -> str:
+        """The text of a coordinator's /readyz."""
+        try:
+            with urllib.request.urlopen(f"http://127.0.0.1:{self.ports[name]}/readyz", timeout=15) as answer:
+                return str(answer.read().decode())
+        except urllib.error.HTTPError as error:
+            return error.read().decode()
+
+    @property
+    def leader(self) -> str:
+        return next(name for name in COORDINATORS if name in self.processes and not self.state(name).startswith("standing by"))
+
+    def connect(self) -> foglearn.Fleet:
+        return foglearn.connect(config=self.operator_file, timeout=30.0)
+
+    def ping(self, timeout_s: float = 1.0) -> Pong:
+        with self.client(timeout_s) as client:
+            return client.ask(Ping())
+
+    def _broker_section(self, site: str = CLOUD_SITE) -> dict[str, Any]:
+        return {"hosts": self.hosts, "port": self.broker_config.port}
+
+
+@contextlib.contextmanager
+def cluster_fleet(agents: int, members: Sequence[Member] = (), **options: Any) -> Iterator[ClusterFleet]:
+    with engines.scratch() as folder:
+        fleet = ClusterFleet(folder, agents, members, **options)
+        with engines.running(*fleet.engines), fleet:
+            yield fleet

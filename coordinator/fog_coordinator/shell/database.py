@@ -1,0 +1,44 @@
+"""Connections to the journal's database, and its errors in words."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from typing import Any, Final
+
+import sqlalchemy as sql
+from sqlalchemy.exc import SQLAlchemyError
+
+from fog_common.errors import ConfigError
+from fog_common.program.redaction import redacted
+from fog_common.urls import without_password
+
+UNUSABLE: Final = (SQLAlchemyError, ImportError, ValueError, TypeError)
+"""What a wrong URL, a missing driver or an absent server raises."""
+_TIMEOUTS: Final = {"connect_timeout": "2", "tcp_user_timeout": "4000", "keepalives_idle": "2", "keepalives_interval": "1"}
+"""Of libpq, which would otherwise wait minutes for a machine that has lost its power."""
+
+
+def is_postgresql(url: str) -> bool:
+    return url.startswith(("postgresql:", "postgresql+psycopg", "postgres:"))
+
+
+def create_engine(url: str, name: str = "foglearn", **options: Any) -> sql.Engine:
+    """name: of the sessions at PostgreSQL. Raises one of UNUSABLE."""
+    if not is_postgresql(url):
+        return sql.create_engine(url, **options)
+    parsed = sql.make_url(url)
+    if "@" in (parsed.host or ""):
+        raise ValueError("write an @ in the password as %40")
+    if "+" not in parsed.drivername:
+        if not (driver := next(filter(find_spec, ("psycopg", "psycopg2")), None)):
+            raise ImportError("PostgreSQL needs `pip install 'foglearn[cluster]'`")
+        parsed = parsed.set(drivername=f"postgresql+{driver}")
+    return sql.create_engine(parsed.set(query={**_TIMEOUTS, **parsed.query, "application_name": name}), **options)
+
+
+def reason(error: Exception, url: str) -> str:
+    return " ".join(redacted(str(getattr(error, "orig", None) or error), url).split("\n", maxsplit=1)[0].split())
+
+
+def unusable(error: Exception, url: str) -> ConfigError:
+    return ConfigError(f"journal {without_password(url)}: {reason(error, url)}; check the database, and `journal` in the coordinator's configuration")

@@ -1,0 +1,128 @@
+"""The lease by which one of the coordinators that share a journal in PostgreSQL leads (ADR 69).
+
+Only the database's clock decides when a lease ends. The holder counts from before it asked, so it stops acting before another can begin.
+"""
+
+from __future__ import annotations
+
+import secrets
+import socket
+import threading
+import time
+from datetime import timedelta
+from typing import Final
+
+import sqlalchemy as sql
+from sqlalchemy.exc import SQLAlchemyError
+
+from fog_common.errors import Refused
+from fog_common.urls import without_password
+from fog_coordinator.shell.database import UNUSABLE, create_engine, reason, unusable
+
+LEASE_S: Final = 5.0
+RENEW_S: Final = 1.0
+_LEASE: Final = sql.Table(
+    "lease",
+    sql.MetaData(),
+    sql.Column("holder", sql.String(128), primary_key=True),
+    sql.Column("until", sql.DateTime(timezone=True), nullable=False),
+)
+"""One row. `holder` is its key, so the lock of `fence` keeps out a new holder, and lets the present one renew."""
+_NOW: Final = sql.func.clock_timestamp()
+_SETUP_LOCK: Final = 0x666F67
+
+
+class LeaseLost(Refused):
+    def __init__(self) -> None:
+        super().__init__("another coordinator has taken over")
+
+
+class Lease:
+    """One term of leadership, from the wait for it until `close`. It connects only when it is used."""
+
+    def __init__(self, url: str) -> None:
+        self.name = f"{socket.gethostname()[:40]} {secrets.token_hex(8)}"
+        """Also of this holder's sessions at the database."""
+        self.leader = ""
+        """The machine that held the lease at the last `acquire`."""
+        self._url, self._valid_until, self._lost, self._error = url, 0.0, False, ""
+        self._tried, self._closed = threading.Condition(), threading.Event()
+        self._thread = threading.Thread(target=self._keep, name="lease", daemon=True)
+        try:
+            self._engine = create_engine(url, self.name, isolation_level="AUTOCOMMIT", pool_pre_ping=True)
+        except UNUSABLE as error:
+            raise unusable(error, url) from None
+
+    def acquire(self) -> bool:
+        """Take the lease if it is free, and renew it from then on. ConfigError if the database cannot be used."""
+        try:
+            with self._engine.connect() as connection:
+                if not sql.inspect(connection).has_table(_LEASE.name):
+                    _create(connection)
+                holder, expired = connection.execute(sql.select(_LEASE.c.holder, _LEASE.c.until < _NOW)).one()
+                self.leader = holder.rpartition(" ")[0]
+                if not expired:
+                    return False
+                if holder != self.name:  # one that froze inside a transaction would keep its locks
+                    sessions = "pg_stat_activity WHERE application_name = :holder AND usename = current_user"
+                    connection.execute(sql.text(f"SELECT pg_terminate_backend(pid) FROM {sessions}"), {"holder": holder})
+                if not self._extend(connection, _LEASE.c.until < _NOW):
+                    return False
+        except UNUSABLE as error:
+            raise unusable(error, self._url) from None
+        self._thread.start()
+        return True
+
+    def is_held(self) -> bool:
+        return not self._lost and time.monotonic() < self._valid_until
+
+    def problem(self) -> str:
+        """Why this coordinator may not act; '' if it may. After a pause of the process it waits for the database's verdict. LeaseLost."""
+        with self._tried:
+            if not self._tried.wait_for(lambda: self.is_held() or self._lost or self._error, LEASE_S):
+                self._error = "no answer"
+        if self._lost:
+            raise LeaseLost
+        return "" if self.is_held() else f"the coordinator's journal {without_password(self._url)} is away ({self._error}); bring PostgreSQL back"
+
+    def fence(self, connection: sql.Connection) -> None:
+        """Begin a transaction with this: nobody takes over before it ends. LeaseLost if somebody has."""
+        if not connection.scalar(sql.select(_LEASE.c.holder).where(_LEASE.c.holder == self.name).with_for_update(read=True, key_share=True)):
+            self._lost = True
+            raise LeaseLost
+
+    def close(self) -> None:
+        """Give the lease up, so that a standby need not wait for its end."""
+        self._lost = True
+        self._closed.set()
+        if self._thread.ident is not None:
+            self._thread.join(LEASE_S)
+        self._engine.dispose()
+
+    def _extend(self, connection: sql.Connection, condition: sql.ColumnElement[bool], seconds: float = LEASE_S) -> bool:
+        asked_at = time.monotonic()
+        if not connection.execute(sql.update(_LEASE).where(condition).values(holder=self.name, until=_NOW + timedelta(seconds=seconds))).rowcount:
+            return False
+        self._valid_until = asked_at + seconds
+        return True
+
+    def _keep(self) -> None:
+        closed = False
+        while not closed:
+            closed = self._closed.wait(RENEW_S)
+            try:
+                with self._engine.connect() as connection:
+                    if not self._extend(connection, _LEASE.c.holder == self.name, 0.0 if closed else LEASE_S):
+                        self._lost = True
+                self._error = ""
+            except SQLAlchemyError as error:
+                self._error = reason(error, self._url)
+            with self._tried:
+                self._tried.notify_all()
+
+
+def _create(connection: sql.Connection) -> None:
+    """One statement, since two coordinators may start at once."""
+    table = sql.schema.CreateTable(_LEASE, if_not_exists=True).compile(connection)
+    row = "INSERT INTO lease SELECT 'nobody', '-infinity' WHERE NOT EXISTS (SELECT FROM lease)"
+    connection.exec_driver_sql(f"DO $$ BEGIN PERFORM pg_advisory_xact_lock({_SETUP_LOCK}); {table}; {row}; END $$")

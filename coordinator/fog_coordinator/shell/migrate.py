@@ -1,0 +1,48 @@
+"""`fog-coordinator migrate`: from SQLite and a folder to PostgreSQL and a shared store. The source stays, and the journal goes last, in one transaction."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+from fog_common.errors import ConfigError, FogError, Refused
+from fog_common.urls import without_password
+from fog_coordinator.shell.config import CoordinatorConfig
+from fog_coordinator.shell.database import is_postgresql
+from fog_coordinator.shell.journal import JOURNAL_FILE, VERSIONS, copy_journal, count_rows
+from fog_coordinator.shell.lease import Lease
+from fog_coordinator.shell.object_store import is_digest, open_store, trouble
+from fog_coordinator.shell.results import Results
+from fog_coordinator.shell.shared_files import SharedFiles
+
+
+def check_source(config: CoordinatorConfig, state: Path) -> None:
+    """ConfigError unless there is something to migrate, and a place for it."""
+    if not is_postgresql(config.journal) or config.store is None:
+        raise ConfigError("first add the destination to the configuration: `journal: postgresql://…` and `store:`; see `fogctl docs cluster`")
+    if not (state / JOURNAL_FILE).is_file():
+        raise ConfigError(f"{state} holds no {JOURNAL_FILE}; pass the coordinator's --state-dir")
+
+
+def migrate(config: CoordinatorConfig, state: Path) -> dict[str, int]:
+    """Copy a state that has passed `check_source`, and count what it holds. Refused if the destination is in use."""
+    assert config.store is not None
+    store = open_store(config.store, config.fleet)
+    with contextlib.closing(Lease(config.journal)) as lease:
+        if any(count_rows(config.journal).values()) or not lease.acquire():
+            raise Refused(
+                f"the journal {without_password(config.journal)} is in use already; name an empty database, and start no coordinator on it yet"
+            )
+        files = SharedFiles(state, store, lease.is_held)
+        try:
+            Results(state / "results").share_all()
+            files.refresh()
+            files.push(digests := list(filter(is_digest, files.names())))
+        except OSError as error:
+            raise ConfigError(trouble(store, error)) from None
+        if files.damaged:
+            raise FogError(
+                f"{files.path(min(files.damaged))} is damaged, so the journal was not copied; restore the file from a backup, or delete it"
+            )
+        rows = copy_journal(f"sqlite:///{state / JOURNAL_FILE}", config.journal)
+    return {"nodes": rows["nodes"], "jobs": rows["jobs"], "model_versions": rows[VERSIONS.name], "files": len(digests)}

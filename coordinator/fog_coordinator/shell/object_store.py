@@ -1,0 +1,185 @@
+"""The store that coordinators share: whole files by digest, in a folder or an S3 bucket."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import os
+import re
+from collections.abc import Iterator
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Final, Protocol
+from urllib.parse import urlsplit
+
+from blake3 import blake3
+
+from fog_common.bus.tls import is_loopback
+from fog_common.errors import ConfigError
+from fog_common.files.folder import FileFolder
+from fog_common.identity.files import certificate_in
+from fog_common.program.broker import endpoint
+from fog_common.program.credentials import credential
+from fog_common.urls import without_password
+from fog_coordinator.shell.config import StoreConfig
+
+STEP_BYTES: Final = 8 << 20
+is_digest: Final = re.compile(r"[0-9a-f]{64}").fullmatch
+_S3_ERRORS: Final = {
+    "NoSuchBucket": "the bucket does not exist",
+    "InvalidAccessKeyId": "it does not know access_key",
+    "SignatureDoesNotMatch": "secret_key is wrong",
+    "RequestTimeTooSkewed": "this machine's clock is wrong",
+    "AccessDenied": "this key may not use the bucket",
+    "InvalidCertificate": "its certificate is not from a trusted CA, or not for this name",
+    "ConnectionRefused": "connection refused",
+    "TimedOut": "no answer",
+}
+
+
+class ObjectStore(Protocol):
+    """Every method may wait for the network, and raises OSError."""
+
+    name: str
+
+    def sizes(self) -> dict[str, int]:
+        """Digest -> bytes, of all files."""
+
+    def read(self, digest: str, offset: int, length: int) -> bytes:
+        """A range that lies within the file."""
+
+    def write(self, digest: str, source: Path) -> None:
+        """Store a file durably, whole or not at all."""
+
+    def delete(self, digest: str) -> None: ...
+
+
+def open_store(config: StoreConfig, fleet: str) -> ObjectStore:
+    """ConfigError for settings that cannot work. Nothing is contacted."""
+    if os.path.isabs(config.url):
+        return FolderStore(Path(config.url), fleet)
+    if not (url := re.fullmatch(r"s3://([\w.-]+)(/[\w./=-]*)?", config.url)):
+        raise ConfigError(f"store.url: expected s3://BUCKET[/PREFIX] or the absolute path of a folder, got {without_password(config.url)!r}")
+    return S3Store(config, url[1], f"{(url[2] or '').strip('/')}/{fleet}".lstrip("/"))
+
+
+def trouble(store: ObjectStore, error: OSError) -> str:
+    return f"the store {store.name} cannot be used ({error.strerror or error}); check it, and `store` in the coordinator's configuration"
+
+
+def download(store: ObjectStore, digest: str, size_bytes: int, folder: FileFolder) -> bool:
+    """Copy a file into the folder; False if its bytes do not match its digest. OSError."""
+    draft, hasher = f"{digest}.{os.urandom(4).hex()}", blake3()
+    try:
+        folder.append(draft, b"")
+        for offset in range(0, size_bytes, STEP_BYTES):
+            hasher.update(piece := store.read(digest, offset, min(STEP_BYTES, size_bytes - offset)))
+            folder.append(draft, piece)
+        if intact := hasher.hexdigest() == digest:
+            folder.rename(draft, digest)
+        return intact
+    finally:
+        folder.delete(draft)
+
+
+class FolderStore:
+    def __init__(self, root: Path, fleet: str) -> None:
+        self.name, self._files = str(root), FileFolder(root / fleet)
+
+    def sizes(self) -> dict[str, int]:
+        self._files.folder.mkdir(exist_ok=True)  # without its parent: a share that is not mounted is away, not empty
+        return {name: size for name in filter(is_digest, os.listdir(self._files.folder)) if (size := self._files.size(name)) is not None}
+
+    def read(self, digest: str, offset: int, length: int) -> bytes:
+        return self._files.read(digest, offset, length)
+
+    def write(self, digest: str, source: Path) -> None:
+        self._files.folder.mkdir(exist_ok=True)
+        draft = f"{digest}.{os.urandom(4).hex()}"
+        try:
+            with source.open("rb") as file:
+                self._files.append(draft, b"")
+                while piece := file.read(STEP_BYTES):
+                    self._files.append(draft, piece)
+            self._files.rename(draft, digest)
+        finally:
+            self._files.delete(draft)
+
+    def delete(self, digest: str) -> None:
+        self._files.path(digest).unlink(missing_ok=True)
+
+
+class S3Store:
+    def __init__(self, config: StoreConfig, bucket: str, prefix: str) -> None:
+        _check(config)
+        try:
+            import obstore.store
+        except ImportError:
+            raise ConfigError("store: an S3 store needs `pip install 'foglearn[cluster]'`") from None
+        self.name = f"{config.url} at {config.endpoint}"
+        client: Any = {"allow_http": config.endpoint.startswith("http:"), "connect_timeout": "2s"}
+        if config.tls_ca:
+            certificate_in(config.tls_ca, "store.tls_ca")
+            client["root_certificate"] = credential(config.tls_ca, "store.tls_ca")
+        try:
+            with _as_os_error():
+                self._quick, self._patient = (
+                    obstore.store.S3Store(
+                        bucket,
+                        prefix=prefix,
+                        endpoint=config.endpoint,
+                        region=config.region,
+                        access_key_id=config.access_key.strip(),
+                        secret_access_key=config.secret_key.strip(),
+                        client_options=client | timeouts,
+                        retry_config={"max_retries": 1, "retry_timeout": timedelta(seconds=1)},
+                    )
+                    for timeouts in ({"read_timeout": "3s"}, {"timeout": "120s"})
+                )
+        except OSError as error:
+            raise ConfigError(trouble(self, error)) from None
+
+    def sizes(self) -> dict[str, int]:
+        with _as_os_error():
+            return {each["path"]: each["size"] for page in self._quick.list(chunk_size=1000) for each in page if is_digest(each["path"])}
+
+    def read(self, digest: str, offset: int, length: int) -> bytes:
+        with _as_os_error():
+            return bytes(self._quick.get_range(digest, start=offset, length=length))
+
+    def write(self, digest: str, source: Path) -> None:
+        with _as_os_error():
+            self._patient.put(digest, source, max_concurrency=4)
+
+    def delete(self, digest: str) -> None:
+        with _as_os_error():
+            self._quick.delete(digest)
+
+
+def _check(config: StoreConfig) -> None:
+    """obstore panics at a malformed address or header."""
+    if not (config.endpoint and config.access_key and config.secret_key):
+        raise ConfigError("store: an S3 store needs endpoint, access_key and secret_key")
+    if not re.fullmatch(r"[!-~]+", config.access_key.strip() + config.region):
+        raise ConfigError("store: access_key and region are single words in ASCII; look for a space or a line break in them")
+    url = re.fullmatch(r"https?://([\w.:\[\]-]+)(/[\w./-]*)?", config.endpoint, re.ASCII)
+    try:
+        host = endpoint(url[1] if url else "", 0)[0]
+        if ":" in host or host.rpartition(".")[2].isdecimal():
+            ipaddress.ip_address(urlsplit(config.endpoint).hostname or "")
+    except ValueError:
+        raise ConfigError(f"store.endpoint: expected a URL such as https://10.0.0.5:8333, got {without_password(config.endpoint)!r}") from None
+    if config.endpoint.startswith("http:") and not (config.insecure or is_loopback(host)):
+        raise ConfigError(f"store.endpoint: the network can read all that goes to {config.endpoint}; use https, or set store.insecure: true")
+
+
+@contextlib.contextmanager
+def _as_os_error() -> Iterator[None]:
+    """obstore's errors fill a screen, and quote the server's answer, which may repeat the request's credentials."""
+    try:
+        yield
+    except Exception as error:
+        text = str(error)
+        status = re.search(r"status code: (\d{3}[ A-Za-z]*)", text)
+        unknown = f"it answers {status[1]}" if status else "no answer as from an S3 service"
+        raise OSError(next((words for code, words in _S3_ERRORS.items() if code in text), unknown)) from None

@@ -1,0 +1,62 @@
+"""The term: in the journal, in the coordinator's messages, and at the agent."""
+
+import pytest
+from msgspec.structs import replace
+
+from fog_agent.assignments import Stored
+from fog_agent.effects import StoreTerm
+from fog_agent.node.assignment_files import AssignmentFiles
+from fog_common.wire.messages import Desired
+from fog_common.wire.types import LARGEST
+from support.agent_core import COORDINATOR, desired, fresh, heartbeat, wanted
+from support.machine import Machine
+
+
+@pytest.fixture
+def machine(tmp_path, monkeypatch):
+    (machine := Machine(tmp_path, monkeypatch)).start()
+    yield machine
+    machine.stop()
+
+
+def told(machine, node, **beat):
+    """The terms that a node is told within two heartbeats."""
+    said = machine.greet(node, **beat)
+    machine.now += 6.0
+    return [message.term for message in said + machine.greet(node, **beat) if isinstance(message, Desired)]
+
+
+def test_each_start_raises_it_and_so_does_a_node_that_knows_a_higher_one(machine):
+    assert told(machine, "pi-1")[-1] == 1
+    machine.start()
+    assert told(machine, "pi-1", term=40, desired=1)[-1] == 41  # the former coordinator had got to the same number
+    machine.start()
+    assert told(machine, "pi-1")[-1] == 42
+
+
+def test_a_coordinator_that_cannot_write_does_not_go_above_it(machine):
+    told(machine, "pi-1")
+    machine.fill_disk()
+    assert set(told(machine, "pi-1", term=40)) <= {1}
+
+
+def test_an_implausible_term_counts_for_that_node_alone(machine):
+    assert told(machine, "liar", term=LARGEST)[-1] == LARGEST
+    assert 1 in told(machine, "pi-1") and machine.service._core.term.number == 1
+
+
+def test_an_agent_obeys_no_lower_term_even_after_a_restart(tmp_path):
+    core, files = fresh(), AssignmentFiles(tmp_path, "main", "pi-1")
+    core.on_message(replace(desired(1, nonce="new"), term=5), COORDINATOR, 2.0)
+    assert StoreTerm(5) in core.take()
+    files.write_term(5)
+    (restarted := fresh()).on_start(files.read(), 2.0)
+    for agent in (core, restarted):
+        agent.on_message(replace(desired(9, wanted("stale"), nonce="old"), term=4), COORDINATOR, 3.0)
+        assert not agent.slots and heartbeat(agent, 4.0).term == 5
+
+
+def test_an_agent_obeys_a_coordinator_from_before_terms():
+    (core := fresh()).on_start(Stored(term=5), 2.0)
+    core.on_message(desired(1, wanted("job")), COORDINATOR, 3.0)
+    assert list(core.slots) == ["job"]
