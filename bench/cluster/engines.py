@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import random
+import re
 import shutil
 import signal
 import socket
@@ -106,7 +107,7 @@ def rabbitmq_cluster(lan: Path, hosts: Sequence[str], folder: Path) -> list[Engi
         return Engine(
             own,
             [PREFIX / "lib/rabbitmq/sbin/rabbitmq-server", "-noinput"],
-            lambda: listens(host, 8883) and listens(host, 15671),
+            lambda: all(listens(host, int(each)) for each in re.findall(r"(?m)(?:\d:|ssl.port = )(\d+)$", (own / "rabbitmq.conf").read_text())),
             ERL_AFLAGS=f"-start_epmd false -kernel inet_dist_use_interface {{{host.replace('.', ',')}}}",  # for its helper nodes, too
             RABBITMQ_ALLOW_INPUT=1,  # the script then becomes the server
             RABBITMQ_DIST_PORT=free_port(),

@@ -44,7 +44,8 @@ class ClusterFleet(TlsFleet):
 
     def __enter__(self) -> Self:
         """The engines must run already."""
-        write_new_key(self.signing_key)
+        if not self.signing_key.exists():
+            write_new_key(self.signing_key)
         try:
             self.mend()
             if self._start_agents:

@@ -13,6 +13,7 @@ scrape_configs:
     # our series have a label `job` of their own, the training job; without this Prometheus renames it to exported_job
     honor_labels: true
     static_configs:
+      # add a standby here too: it has no series until it leads
       - targets: ["127.0.0.1:9464"]
     relabel_configs:
       - target_label: fleet

@@ -89,6 +89,20 @@ def test_training_goes_on_without_postgresql_and_the_status_says_so(fleet):
         check_whole(job.wait(), file)
 
 
+def test_a_database_that_hangs_is_reported_too_and_a_refused_change_stays_refused(fleet):
+    with fleet.connect() as operator:
+        for process in (family := fleet.database.family()):
+            process.suspend()
+        try:
+            with pytest.raises(Refused, match="is away"):
+                operator.submit(job_file(fleet, "refused", 1))
+        finally:
+            for process in family:
+                process.resume()
+        fleet.mend()
+        assert "refused" not in [job.name for job in operator.jobs()]
+
+
 def test_a_result_waits_for_the_store_and_outlasts_both_coordinators_disks(fleet, tmp_path):
     with fleet.connect() as operator:
         earlier = operator.submit(job_file(fleet, "earlier", 2, seed=70)).wait()

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,7 +20,7 @@ from fog_common.program.redaction import redacted
 from fog_common.urls import without_password
 from fog_coordinator.models.records import VERSION_COPIES, VERSION_ROWS
 from fog_coordinator.shell.database import UNUSABLE, create_engine, reason, unusable
-from fog_coordinator.shell.lease import Lease
+from fog_coordinator.shell.lease import RENEW_S, Lease
 from fog_coordinator.shell.version_copies import VersionCopies
 from fog_coordinator.state import migrations
 from fog_coordinator.state.effects import Row, Tables
@@ -78,6 +79,8 @@ class Journal:
         lease: that this coordinator holds. Every transaction that writes checks it, and raises LeaseLost.
         """
         self.lease = lease
+        self._abandoned = 0
+        self._writer = ThreadPoolExecutor(1, "journal")
         self._committed: dict[str, dict[tuple[str | int, ...], bytes]] = {}
         """The rows of a journal on a server, from which questions are answered while that is away."""
         self._copies, self._url, self._shown = copies, url, without_password(url)
@@ -132,9 +135,9 @@ class Journal:
         """
         try:
             try:
-                self._commit(rows, clock)
+                self._while_leased(lambda: self._commit(rows, clock))
             except SQLAlchemyError:
-                self._commit(rows, clock)
+                self._while_leased(lambda: self._commit(rows, clock))
         except SQLAlchemyError as error:
             self._refused_bytes = sum(len(row.body or b"") for row in rows)
             raise self._error(error, "written") from None
@@ -159,6 +162,9 @@ class Journal:
 
     def probe(self) -> None:
         """JournalError unless there is room for more than the last write that failed. Changes no row."""
+        self._while_leased(self._probe)
+
+    def _probe(self) -> None:
         try:
             if self.problem:
                 self._begin()
@@ -172,16 +178,36 @@ class Journal:
             raise self._error(error, "written") from None
 
     def close(self) -> None:
+        self._writer.shutdown(wait=False)
         self._engine.dispose()
+
+    def _while_leased(self, write: Callable[[], None]) -> None:
+        """Wait for a server that hangs only as long as the lease lasts. Writes share one thread, so `probe` succeeds only after an abandoned one."""
+        if self.lease is None:
+            return write()
+        self._check_lease()
+        future = self._writer.submit(write)
+        try:
+            while not wait([future], RENEW_S).done:
+                self._check_lease()
+        except JournalError:
+            self._abandoned += 1
+            raise
+        return future.result()
+
+    def _check_lease(self) -> None:
+        if self.lease is not None and (problem := self.lease.problem()):
+            raise JournalError(problem)
 
     @contextlib.contextmanager
     def _transaction(self) -> Iterator[Connection]:
-        if self.lease is not None and (problem := self.lease.problem()):
-            raise JournalError(problem)
+        abandoned = self._abandoned
         with self._engine.begin() as connection:
             if self.lease is not None:
                 self.lease.fence(connection)
             yield connection
+            if abandoned != self._abandoned:
+                raise JournalError("the change has been refused meanwhile")
 
     def _commit(self, rows: tuple[Row, ...], clock: float) -> None:
         with self._transaction() as connection:

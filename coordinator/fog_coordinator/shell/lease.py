@@ -79,7 +79,7 @@ class Lease:
     def problem(self) -> str:
         """Why this coordinator may not act; '' if it may. After a pause of the process it waits for the database's verdict. LeaseLost."""
         with self._tried:
-            if not self._tried.wait_for(lambda: self.is_held() or self._lost or self._error, LEASE_S):
+            if not self._tried.wait_for(lambda: self.is_held() or self._lost or self._error, 3 * RENEW_S):
                 self._error = "no answer"
         if self._lost:
             raise LeaseLost

@@ -87,14 +87,14 @@ class FolderStore:
         self.name, self._files = str(root), FileFolder(root / fleet)
 
     def sizes(self) -> dict[str, int]:
-        self._files.folder.mkdir(exist_ok=True)  # without its parent: a share that is not mounted is away, not empty
+        self._make_folder()
         return {name: size for name in filter(is_digest, os.listdir(self._files.folder)) if (size := self._files.size(name)) is not None}
 
     def read(self, digest: str, offset: int, length: int) -> bytes:
         return self._files.read(digest, offset, length)
 
     def write(self, digest: str, source: Path) -> None:
-        self._files.folder.mkdir(exist_ok=True)
+        self._make_folder()
         draft = f"{digest}.{os.urandom(4).hex()}"
         try:
             with source.open("rb") as file:
@@ -107,6 +107,14 @@ class FolderStore:
 
     def delete(self, digest: str) -> None:
         self._files.path(digest).unlink(missing_ok=True)
+
+    def _make_folder(self) -> None:
+        """The parent must exist: a share that is not mounted is away, not empty. The folder gets its rights, even from `sudo fog-coordinator migrate`."""
+        if not (folder := self._files.folder).is_dir():
+            folder.mkdir(exist_ok=True)
+            with contextlib.suppress(PermissionError):
+                folder.chmod((parent := folder.parent.stat()).st_mode)
+                os.chown(folder, parent.st_uid, parent.st_gid)
 
 
 class S3Store:

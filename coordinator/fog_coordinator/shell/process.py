@@ -109,9 +109,8 @@ class Process:
 
     def _lead(self) -> int:
         config, credentials, shared = self._config, self._credentials, self._shared
-        if shared is not None and not shared.problem:
-            with contextlib.suppress(OSError):  # its thread reports that
-                shared.refresh()
+        if shared is not None:
+            shared.catch_up()
         journal = open_journal(config, self._folder, self._lease)
         clock = Clock(journal.clock)
         wall = WallClock(clock(), journal.offsets)

@@ -42,6 +42,7 @@ class SharedFiles(FileFolder):
         self._sizes: dict[str, int] = {}
         """Of the files in the store, without the doomed ones."""
         self._doomed: set[str] = set()
+        self._listed = threading.Event()
         self._seen_at: dict[str, float] = {}
         self._state, self._writing, self._wake = threading.Lock(), threading.Lock(), threading.Event()
 
@@ -87,6 +88,12 @@ class SharedFiles(FileFolder):
 
     # -- calls that wait for the store, and raise OSError ---------------------------------------
 
+    def catch_up(self, patience_s: float = 2.0) -> None:
+        """Wait briefly for a new listing, from which a new leader knows the last files of the former one. Raises nothing."""
+        self._listed.clear()
+        self._wake.set()
+        self._listed.wait(0.0 if self.problem else patience_s)
+
     def refresh(self) -> None:
         """List the store, after deleting from it what the core has deleted."""
         with self._writing:
@@ -130,6 +137,8 @@ class SharedFiles(FileFolder):
     def sync(self) -> None:
         """Make folder and store equal. Fetching yields to a new file, for which somebody waits."""
         self.refresh()
+        if not self._wake.is_set():
+            self._listed.set()
         now, stored = time.monotonic(), list(self._sizes)
         self._seen_at |= dict.fromkeys(stored, now)
         for digest in [digest for digest, at in self._seen_at.items() if now > at + LINGER_S]:
