@@ -82,11 +82,13 @@ nav:
           - how-to/tls.md
           - how-to/agent.md
           - how-to/coordinator.md
+          - how-to/cluster.md
           - how-to/web-page.md
           - how-to/monitor.md
           - how-to/upgrade.md
       - Research:
           - how-to/simulate.md
+          - how-to/sweep.md
           - how-to/write-a-strategy.md
           - how-to/write-a-method.md
   - Methods:
@@ -125,6 +127,7 @@ nav:
           - results/performance.md
           - results/overhead.md
           - results/scale.md
+          - results/cluster.md
           - results/fault-tolerance.md
           - results/serving.md
           - results/photo-costs.md
@@ -149,4 +152,5 @@ nav:
       - design/recovery.md
       - design/security.md
       - design/placement.md
+      - design/sizing.md
       - Decisions: design/adr/index.md

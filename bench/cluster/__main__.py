@@ -28,7 +28,7 @@ def main() -> int:
         "revocations": costs.revocations,
         "gigabytes": costs.broker_cpu,
     }
-    logging.disable(logging.WARNING)
+    logging.disable(logging.ERROR)
     for text in options.parts:
         name, _, count = text.partition("=")
         if name not in (*parts, "agents") or not count.isdecimal() or not int(count):

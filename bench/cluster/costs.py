@@ -41,10 +41,13 @@ def many_agents(nodes: int) -> dict[str, float]:
     """Stand-in agents with certificates connect to the cluster, once their users exist."""
     allow_files(nodes + 1000)
     records = {each.core.node: {"tier": each.core.profile.tier, "site": each.core.profile.site} for each in stand_ins(nodes, 0.0)}
-    with cluster_fleet(0, backend="standin", start_agents=False, coordinator_options={"nodes": records}) as fleet:
+    with cluster_fleet(0, backend="standin", start_agents=False) as fleet:
         began, access = time.monotonic(), {name: fleet.access(name) for name in records}
+        with fleet.client(60.0) as client:
+            for name, record in records.items():
+                client.request("node.set", node=name, **record)
         with connected(access[max(access)]):
-            figures = {"all users created, s": time.monotonic() - began}
+            figures = {"all admitted, one by one, s": time.monotonic() - began}
         parts = {"brokers": _brokers(fleet), "leader": [fleet.processes[fleet.leader].pid]}
         before_mb = {name: _resident_mb(pids) for name, pids in parts.items()}
         with Swarm(fleet.broker_config, nodes, access) as swarm:

@@ -1,13 +1,17 @@
 """The term: in the journal, in the coordinator's messages, and at the agent."""
 
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
 from fog_agent.assignments import Stored
 from fog_agent.effects import StoreTerm
 from fog_agent.node.assignment_files import AssignmentFiles
+from fog_common.wire.api.verbs import Ping
 from fog_common.wire.messages import Desired
 from fog_common.wire.types import LARGEST
+from fog_coordinator.shell.lease import LeaseLost
 from support.agent_core import COORDINATOR, desired, fresh, heartbeat, wanted
 from support.machine import Machine
 
@@ -60,3 +64,11 @@ def test_an_agent_obeys_a_coordinator_from_before_terms():
     (core := fresh()).on_start(Stored(term=5), 2.0)
     core.on_message(desired(1, wanted("job")), COORDINATOR, 3.0)
     assert list(core.slots) == ["job"]
+
+
+def test_a_leader_that_is_cut_off_from_the_database_answers_until_the_nodes_obey_another(machine):
+    told(machine, "pi-1")
+    machine.service._journal.lease = SimpleNamespace(problem=lambda: "the journal is away")
+    assert not told(machine, "pi-1", term=1) and "is away" in machine.ask(Ping()).body.disk
+    with pytest.raises(LeaseLost):
+        told(machine, "pi-1", term=2)
