@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import queue
 import time
@@ -42,17 +43,16 @@ def many_agents(nodes: int) -> dict[str, float]:
     allow_files(nodes + 1000)
     records = {each.core.node: {"tier": each.core.profile.tier, "site": each.core.profile.site} for each in stand_ins(nodes, 0.0)}
     with cluster_fleet(0, backend="standin", start_agents=False) as fleet:
-        began, access = time.monotonic(), {name: fleet.access(name) for name in records}
+        access = {name: fleet.access(name) for name in records}
         with fleet.client(60.0) as client:
             for name, record in records.items():
                 client.request("node.set", node=name, **record)
         with connected(access[max(access)]):
-            figures = {"all admitted, one by one, s": time.monotonic() - began}
-        parts = {"brokers": _brokers(fleet), "leader": [fleet.processes[fleet.leader].pid]}
+            parts = {"brokers": _brokers(fleet), "leader": [fleet.processes[fleet.leader].pid]}
         before_mb = {name: _resident_mb(pids) for name, pids in parts.items()}
         with Swarm(fleet.broker_config, nodes, access) as swarm:
             live = LiveFleet(fleet, swarm, patience_s=900.0)
-            figures["all online, s"] = live.seconds_until(live.all_online)
+            figures = {"all online, s": live.seconds_until(live.all_online)}
             time.sleep(CALM_S)
             parts["PostgreSQL"] = [each.pid for each in fleet.database.family() if "autovacuum" not in " ".join(each.cmdline())]
             cpu_s, heartbeats = {name: cpu_seconds(pids) for name, pids in parts.items()}, swarm.heartbeats
@@ -62,7 +62,11 @@ def many_agents(nodes: int) -> dict[str, float]:
             for name, idle_mb in before_mb.items():
                 figures |= {f"{name}: memory before, MB": idle_mb, f"{name}: memory with agents, MB": _resident_mb(parts[name])}
             fleet.kill(fleet.leader)
-            return figures | {"all online at the standby after kill -9, s": live.seconds_until(live.all_online)}
+            try:
+                takeover_s = LiveFleet(fleet, swarm).seconds_until(live.all_online)
+            except TimeoutError:  # the heartbeats of several thousand agents alone fill a small machine
+                takeover_s = math.inf
+            return figures | {"all online at the standby after kill -9, s": takeover_s}
 
 
 def broker_cpu(fleet: ClusterFleet, gigabytes: int) -> dict[str, float]:

@@ -141,8 +141,9 @@ CTL_ERL_ARGS="{arguments}"
 """
     between = f"""\
 %% Between the nodes, a client verifies the server's certificate, and then proves that it knows the Erlang cookie.
-[{{server, [{{certfile, "{ETC}/broker.crt"}}, {{keyfile, "{ETC}/broker.key"}}, {{verify, verify_none}}]}},
- {{client, [{{cacertfile, "{ETC}/ca.crt"}}, {{verify, verify_peer}}]}}].
+%% With Erlang's small default buffer, large messages cost several times as much CPU.
+[{{server, [{{certfile, "{ETC}/broker.crt"}}, {{keyfile, "{ETC}/broker.key"}}, {{verify, verify_none}}, {{buffer, 262144}}]}},
+ {{client, [{{cacertfile, "{ETC}/ca.crt"}}, {{verify, verify_peer}}, {{buffer, 262144}}]}}].
 """
     plugins = "[rabbitmq_management,rabbitmq_mqtt].\n"
     return {"rabbitmq.conf": conf, "rabbitmq-env.conf": environment, "inter_node_tls.config": between, "enabled_plugins": plugins}

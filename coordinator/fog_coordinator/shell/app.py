@@ -8,12 +8,13 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 from msgspec.structs import asdict, replace
 
 from fog_common.bus.tls import check_plain_text, tls_context
+from fog_common.deprecation import old_names
 from fog_common.errors import ConfigError, Refused
 from fog_common.ids import checked_id
 from fog_common.program import envelope, guard, streams
@@ -297,6 +298,9 @@ def _run(given: list[str]) -> int:
         return guard.failed(guard.usage(error, "fog-coordinator") or error, given, "fog-coordinator", "error")
     return code if isinstance(code, int) else 0
 
+
+if not TYPE_CHECKING:
+    __getattr__ = old_names(__name__)
 
 if __name__ == "__main__":
     main()

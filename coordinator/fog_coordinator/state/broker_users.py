@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import Final, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
+from fog_common.deprecation import old_names
 from fog_coordinator.state.effects import BARRED, GUEST, MEMBER, BrokerGuest, EffectQueue, UserChange
 from fog_coordinator.state.user_directories import DynamicSecurity, UserDirectory, UserListing
 
@@ -134,3 +135,7 @@ class BrokerUsers:
     def _differing(self) -> Iterator[str]:
         if (marks := self._marks) is not None:
             yield from (user for user in self._wanted | self._members | marks if marks.get(user, "") != self._goal(user))
+
+
+if not TYPE_CHECKING:
+    __getattr__ = old_names(__name__)
