@@ -125,7 +125,7 @@ def test_a_result_waits_for_the_store_and_outlasts_both_coordinators_disks(fleet
 
 def test_a_coordinator_whose_journal_went_back_goes_above_the_nodes_term(fleet):
     for stored, expected in ((500, 501), (1, 502)):
-        for name in COORDINATORS:
+        for name in sorted(COORDINATORS, key=fleet.leader.__eq__):  # the standby first, or it would begin a term of its own
             fleet.kill(name, signal.SIGTERM)
         execute(fleet, f"UPDATE meta SET value = '{stored}' WHERE name = 'term'")
         fleet.mend()
