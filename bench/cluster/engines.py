@@ -110,7 +110,7 @@ def rabbitmq_cluster(lan: Path, hosts: Sequence[str], folder: Path) -> list[Engi
             lambda: all(listens(host, int(each)) for each in re.findall(r"(?m)(?:\d:|ssl.port = )(\d+)$", (own / "rabbitmq.conf").read_text())),
             ERL_AFLAGS=f"-start_epmd false -kernel inet_dist_use_interface {{{host.replace('.', ',')}}}",  # for its helper nodes, too
             RABBITMQ_ALLOW_INPUT=1,  # the script then becomes the server
-            RABBITMQ_DIST_PORT=free_port(),
+            RABBITMQ_DIST_PORT=6100 + port % 1000 + hosts.index(host),  # it must be free on all addresses, so it lies below those of free_port
             RABBITMQ_SCHEDULER_BIND_TYPE="u",
             RABBITMQ_CONF_ENV_FILE=own / "rabbitmq-env.conf",
             RABBITMQ_CONFIG_FILE=own / "rabbitmq.conf",
