@@ -159,6 +159,9 @@ bench: $(READY)
 bench-peers: $(READY)
 	$(BIN)/python -m bench.peers --pip-args="$(PIP_ARGS)" $(ARGS)
 
+bench-loop: $(READY)
+	$(BIN)/python -m bench.loop $(ARGS)
+
 bench-scale: $(READY)
 	$(BIN)/python -m bench.scale core tables live live-job $(ARGS)
 

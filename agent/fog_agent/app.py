@@ -1,4 +1,4 @@
-"""`fog-agent run | check | join | install | ledger`: the only place of the agent that builds objects. Uses argparse to keep the daemon small."""
+"""`fog-agent run | check | join | install | ledger | capture`: the only place of the agent that builds objects. Uses argparse to keep the daemon small."""
 
 from __future__ import annotations
 
@@ -122,6 +122,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             return check(config, as_json=arguments.json, questions=list(blank.values()))
         if arguments.command == "ledger":
             return _ledger(arguments)
+        if arguments.command == "capture":
+            return _capture(arguments)
         if arguments.command == "join":
             return _join(arguments)
         from fog_agent.install import install
@@ -131,12 +133,25 @@ def main(argv: Sequence[str] | None = None) -> int:
         return guard.failed(error, given, "fog-agent", "fog-agent")
 
 
-def _ledger(arguments: argparse.Namespace) -> int:
+def _service_config(arguments: argparse.Namespace) -> AgentConfig:
     from fog_common.program.units import ETC
 
     config = read_config(arguments.config)[0]
     if not config.state_dir and arguments.config.resolve() == Path("/") / ETC / "agent.yaml":
         config = replace(config, state_dir="/var/lib/foglearn-agent")  # the unit's StateDirectory
+    return config
+
+
+def _capture(arguments: argparse.Namespace) -> int:
+    from fog_agent.monitor.command import run_capture
+
+    data, lines = run_capture(state_dir(_service_config(arguments)), arguments)
+    print(envelope.ok(msgspec.to_builtins(data)) if arguments.json else "\n".join(lines))  # noqa: T201
+    return 0
+
+
+def _ledger(arguments: argparse.Namespace) -> int:
+    config = _service_config(arguments)
     ledgers.create(config, arguments.create)
     states = ledgers.LedgerWatch(config, state_dir(config)).states()
     if problems := [state.problem for state in states if state.problem]:
@@ -177,13 +192,14 @@ def _parser() -> argparse.ArgumentParser:
         prog="fog-agent", description="The agent of a node. It announces the node to the coordinator, and runs and supervises a worker for each job."
     )
     parser.add_argument("--version", action="version", version=f"fog-agent {version()}", help="Show the version and exit.")
-    commands: Any = parser.add_subparsers(dest="command", required=True, metavar="run | check | join | install | ledger")
+    commands: Any = parser.add_subparsers(dest="command", required=True, metavar="run | check | join | install | ledger | capture")
     described = {
         "run": "Run the agent in the foreground until SIGTERM.",
         "check": "Check the configuration, the state folder, the data sets, torch, the sensors and access to the broker.",
         "join": "Join a fleet with a line from `fogctl enroll`: create this node's key, get its certificate, and write the configuration.",
         "install": "Install the systemd unit, the configuration and its keys, then enable and start the service.",
         "ledger": "Show how much privacy each data set has spent, or begin the ledger that a budget needs.",
+        "capture": "List, label or erase the examples that this node has kept of a served model's requests.",
     }
     for name, text in described.items():
         command = commands.add_parser(name, help=text, description=text)
@@ -211,7 +227,14 @@ def _parser() -> argparse.ArgumentParser:
             command.add_argument(
                 "--create", action="append", default=[], metavar="DATA", help="Begin an empty ledger for this data set, unless it has one."
             )
-        if name in ("check", "ledger"):
+        if name == "capture":
+            command.add_argument("model", nargs="?", metavar="MODEL", help="List this model's examples (default: one line for each model).")
+            action = command.add_mutually_exclusive_group()
+            action.add_argument("--labels", type=Path, metavar="FILE", help="Store the labels of a table with the columns `id` and `label`.")
+            action.add_argument("--erase", action="append", metavar="ID", help="Erase the examples with this key or request id. Repeatable.")
+            action.add_argument("--erase-all", action="store_true", help="Erase all of the model's examples and labels.")
+            command.add_argument("--replace", action="store_true", help="With --labels, correct earlier labels.")
+        if name in ("check", "ledger", "capture"):
             command.add_argument("--json", action="store_true", help="Print the result as JSON on standard output.")
         if name in ("join", "install"):
             command.add_argument("--prefix", type=Path, default=Path("/"), help="Write the files below this root directory (default: /).")

@@ -146,6 +146,7 @@ def _http(config: AgentConfig) -> str:
     http = config.http
     if why := why_off(http):
         return f"models answer over the broker only: {why}"
+    bearer_token(http, "label_token_file")
     token, tls = bearer_token(http), server_context(http)
     text = server_url(http, http.port) if http.port else f"a free port of {http.host}"
     text += ", for this machine only" if not token else ", with a token" if tls else ", with a token that is sent unencrypted without tls_cert"

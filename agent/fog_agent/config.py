@@ -87,8 +87,8 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """
     policy: Policy = Policy()
     """Which jobs may run on this node, who may receive its samples, and how much it may use in a day. The agent enforces the policy whatever the
-    coordinator places here. A key that is left out allows everything, except `modules`. So does a key without a value, but the agent warns of it,
-    and `fog-agent check` refuses it.
+    coordinator places here. A key that is left out allows everything, except `modules` and `capture`. So does a key without a value, but the
+    agent warns of it, and `fog-agent check` refuses it.
 
     The names of operators, nodes and sites come from the coordinator, so the policy protects against jobs but not against a dishonest
     coordinator. Only `modules` protects against both.
@@ -170,6 +170,8 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
             raise ValueError("metrics_port: there is nothing to serve with `metrics: false`; leave one of them out")
         if not self.metrics and self.policy.day.joules is not None:
             raise ValueError("policy.day.joules: energy is not measured with `metrics: false`; leave one of them out")
+        if not self.metrics and self.policy.training.measures:
+            raise ValueError("policy.training: heat, battery and latency are not measured with `metrics: false`; leave one of them out")
         if self.spawner and self.worker_command:
             raise ValueError("worker_command: cannot be combined with `spawner`, which forks its own workers")
         if self.warm_spawner and (self.spawner or self.worker_command):

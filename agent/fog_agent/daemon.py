@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import threading
 import time
 from collections.abc import Callable
 from typing import Final
@@ -16,6 +17,7 @@ from fog_agent.core import AgentCore
 from fog_agent.exchange import AgentExchange, Spoken
 from fog_agent.http.config import HttpConfig
 from fog_agent.identity.renewer import Renewed, Renewer
+from fog_agent.monitor.config import stored_models
 from fog_agent.node.assignment_files import AssignmentFiles
 from fog_agent.node.contents import Opened
 from fog_agent.node.data_stats import measure_later
@@ -26,6 +28,7 @@ from fog_agent.node.state import StateDir
 from fog_agent.node.unsealing import Unsealed, unseal_later
 from fog_agent.process.workers import Ended, Reported, WorkerEvent, Workers
 from fog_agent.supervisor import CANNOT_START
+from fog_agent.training_policy import Governor
 from fog_common.bus.base import Bus, BusEvent, Connected, Disconnected, Received
 from fog_common.errors import WireError
 from fog_common.program.inbox import Inbox, StopAsked
@@ -37,6 +40,8 @@ from fog_common.wire.messages import Heartbeat, Profile
 log = logging.getLogger(__name__)
 
 LONGEST_SLEEP_S: Final = 60.0
+EXPIRE_S: Final = 3600.0
+"""Between two looks for captured rows that are too old."""
 FRESH_S: Final = 0.2
 """A heartbeat carries samples that are at most this old, even if many urgent ones follow each other."""
 
@@ -66,7 +71,8 @@ class Daemon:
         self._assignments = AssignmentFiles(state.folder, config.fleet, config.node)
         self._ledgers = LedgerWatch(config, state.folder)
         self._left = False
-        self._sample_at = self._sampled_at = 0.0
+        self._sample_at = self._sampled_at = self._expire_at = 0.0
+        self._governor = Governor(config.policy.training)
         self._pulse = Pulse()
         self._status = ""
         self._rejected, self._unmeasured = Repeats(), Repeats()
@@ -116,6 +122,7 @@ class Daemon:
             case Reported(job, state, urgent):
                 if self._config.metrics and self._gauges.on_worker(state):
                     self._sample_at = now
+                self._governor.on_worker(now, state)
                 self._core.on_worker_state(job, state, urgent, now)
             case Ended(job, incarnation, code, hint):
                 self._workers.ended(job)
@@ -170,8 +177,17 @@ class Daemon:
             self._core.on_memory(resident, now)
             self._core.ledgers = self._ledgers.states()
             self._core.on_warning("disk", self._state.trouble(), now)
+            local, gauges = time.localtime(), self._core.sample.gauges
+            self._workers.throttle(self._governor.throttle(now, 60 * local.tm_hour + local.tm_min, gauges))
+            self._core.on_warning("training", self._governor.warning(gauges), now)
             often = 1.0 if resident and limited else self._config.heartbeat_s
             self._sample_at = now + (min(often, self._gauges.period_s) if measures else often)
+        if now >= self._expire_at:
+            self._expire_at = now + EXPIRE_S
+            if stored_models(self._state.folder):
+                from fog_agent.monitor.store import expire_stores
+
+                threading.Thread(target=expire_stores, args=(self._state.folder,), name="expire", daemon=True).start()
         self._pulse.beat(now)
         running = sum(slot.running for slot in self._core.slots.values())
         where = "connected" if self._core.connected else "offline"

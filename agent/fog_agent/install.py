@@ -12,7 +12,7 @@ from fog_common.program.board import has_nvidia_driver, is_jetson
 from fog_common.program.units import Unit, hidden, templates
 
 UNIT: Final = Unit("fog-agent")
-CREDENTIALS: Final = (*NAMED_KEYS, "broker.password_file", "http.token_file", "http.tls_cert", "http.tls_key")
+CREDENTIALS: Final = (*NAMED_KEYS, "broker.password_file", "http.token_file", "http.label_token_file", "http.tls_cert", "http.tls_key")
 
 
 def install(config_path: Path, prefix: Path = Path("/"), start: bool = True, show: bool = False) -> int:

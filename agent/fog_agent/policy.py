@@ -14,7 +14,7 @@
       day: {bytes: 2e9, hours: 8}
       modules: {keys: [ssh-ed25519 AAAA…]}   # whose shipped code may run here
 
-A key that is left out allows all, except `modules`, which alone also holds against a forged coordinator: operators, sites and tables are its word.
+A key that is left out allows all, except `capture` and `modules`. The last alone also holds against a forged coordinator: operators, sites and tables are its word.
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from fog_agent.module_trust import ModuleTrust
+from fog_agent.monitor.config import CapturePolicy
+from fog_agent.training_policy import TrainingPolicy
 from fog_common.errors import ConfigError
 from fog_common.ids import Id
 from fog_common.privacy.budget import PrivacyBudget
@@ -67,6 +69,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     evaluation. `rating` withholds the model's metrics on the node's held-out data (with `evaluation.where: federated` under `fedavg`, `fog`,
     `gossip`, `fcddt`, `centralized` or `network_aware`), so the job's metrics come from the other nodes. `own_model` withholds the node's
     personalised model, which is written to `models` in the state folder instead. `data_stats` withholds everything that `fogctl data stats` asks for.
+    `drift` switches the measurement of drift off. `rating` also covers a served model's accuracy and the gate on labels.
 
     The number of samples, the class names, the training loss and the updates still leave the node, and an update can reveal which classes it was
     trained on.
@@ -88,6 +91,10 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     """Maps the name of a data set to the ε that all jobs together may spend of it, as in `{gait: {epsilon: 8}}`. The node then uses this data set
     only to train with `privacy.dp` per row, reports no statistics of it, and runs no Learner without `privacy.dp`. `fog-agent ledger --create`
     begins the ledger that a budget needs."""
+    capture: CapturePolicy = CapturePolicy()
+    """The requests that this node may keep, so that they can be labelled and trained on here. Nothing is kept by default."""
+    training: TrainingPolicy = TrainingPolicy()
+    """When training on this node pauses or slows down. Serving goes on."""
 
     def refusal(self, node: str, desired: DesiredJob) -> str:
         """The first reason for which the job may not run on this node as it is placed now; '' if it may."""
@@ -201,6 +208,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         said += [f"withholds {_list(self.withhold)}"] if self.withhold else []
         said += ["trains only with secure aggregation"] * self.secure_aggregation
         said += [f"a budget of ε {budget.epsilon:g} for {name}" for name, budget in self.privacy_budgets.items()]
+        said += [f"captures requests to {_list(self.capture.models)}"] if self.capture.models else []
+        said += ["training yields"] * (self.training != TrainingPolicy())
         keys, digests = len(self.modules.keys), len(self.modules.digests)
         trusted = [f"modules of {keys} key(s) and {digests} digest(s)"] if keys or digests else []
         return "; ".join([*(said or ["all jobs of the coordinator"]), *trusted])

@@ -18,8 +18,9 @@ from fog_common.config import convert
 from fog_common.errors import ConfigError
 from fog_common.wire.api.data_stats import DataStats
 from fog_common.wire.api.fleet import NodeSummary
+from fog_common.wire.api.loops import LoopStatus
 from fog_common.wire.api.plans import DryRun
-from fog_common.wire.api.verbs import ListJobs, ListNodes, Ping
+from fog_common.wire.api.verbs import ListJobs, ListNodes, Ping, ReadLoops, StopLoop
 from fog_common.wire.data_stats import MIN_ROWS
 from fog_learning.core.registry import METHODS
 from foglearn import submission
@@ -224,6 +225,38 @@ class Fleet:
         job["model"]["precision"] = precision
         submitted = submission.start_serving(self._client, self._spec(job, name, changes), at_most_s=timeout)
         return Job(self._client, submitted.job, serves=True).wait(timeout=timeout)
+
+    def start_loop(self, loop: JobSource, *, key: str | os.PathLike[str] | None = None, unsigned: bool = False) -> LoopStatus:
+        """Let the coordinator retrain a served model as labels arrive, or replace the file of its loop.
+
+        Args:
+            loop: A loop file, or the same keys as a dict.
+            key: As in `submit`.
+            unsigned: As in `submit`.
+
+        Returns:
+            What the loop does or waits for.
+
+        Raises:
+            ConfigError: The file is wrong; the message names the key.
+            Refused: The model is not served, or cannot be labelled.
+        """
+        from foglearn.jobfile import document_of
+        from foglearn.loops import read_loop, submit_loop
+
+        return submit_loop(self._client, read_loop(document_of(loop)), Path(key) if key else None, unsigned)
+
+    def loops(self) -> dict[str, LoopStatus]:
+        """Return the loops with their last cycles, by the name of the model."""
+        return {loop.model: loop for loop in self._client.ask(ReadLoops()).loops}
+
+    def stop_loop(self, model: str) -> LoopStatus:
+        """Stop a model's loop, and end its cycle if one is under way.
+
+        Raises:
+            ConfigError: The model has no loop.
+        """
+        return self._client.ask(StopLoop(model))
 
     def infer(self, model: str, rows: Any, *, node: str = "", timeout: float = 10.0) -> Prediction:
         """Send samples to a served model. The requests go through the broker, so the nodes need not be reachable from here.

@@ -17,6 +17,7 @@ from fog_common.wire.api.verbs import ListNodes, PlanJob, ReadJob, ReadModel, Su
 from fog_common.wire.serving import Precision
 from fog_common.wire.text import gist
 from fog_learning.core.job_reader import job_from
+from fog_learning.job.export import EXPORT, export_file
 from fog_learning.job.sections import job_spec
 from fog_learning.models import needs_node
 from foglearn.following import brief, poll
@@ -24,7 +25,8 @@ from foglearn.following import brief, poll
 if TYPE_CHECKING:
     from foglearn.client import Client
 
-METHOD: Final = "export"
+
+METHOD: Final = EXPORT
 
 
 def ensure_export(
@@ -49,27 +51,8 @@ def export_job(client: Client, version: ModelVersion, precision: Precision, choo
 
     choose_node: take one that has trained it. data_named: the caller will name a data set.
     """
-    card, suffix = version.card, f"-v{version.number}-{precision}"
-    assert card is not None
-    file: dict[str, Any] = {
-        "name": version.name[: 32 - len(suffix)] + suffix,
-        "method": {"name": METHOD},
-        "model": {"registry": version.ref, "precision": precision},
-        "nodes": {"count": 1},
-    }
-    nodes = list(card.scales) or _training_nodes(client, version)
-    if card.privacy and card.privacy.data and not data_named:  # whatever an export measures on those rows would get no noise
-        if precision != "float32":
-            raise ConfigError(f"{version.ref} protects the rows of {version.data}, so {precision} needs public ones: --set data.name=NAME")
-    elif version.data_keys:
-        file |= {"data": dict(version.data_keys), "seed": version.seed}
-        file["method"]["views"] = file["data"].pop("views", {})
-    elif version.data or data_named:
-        file["data"] = {"name": version.data, "label": card.label, "features": list(card.inputs.features if card.inputs else ())}
-    elif card.learner is UNSET and (precision != "float32" or card.model.get("exits")):
-        lack = "was trained without a data set" if version.job else "was pushed, so its data is unknown"
-        plain = "" if card.model.get("exits") else "; `--precision float32` needs none"
-        raise ConfigError(f"{version.ref} {lack}; name a data set of the nodes: --set data.name=NAME{plain}")
+    file = export_file(version, precision, data_named)
+    nodes = list(version.card.scales if version.card else ()) or _training_nodes(client, version)
     if choose_node and (online := sorted({node.node for node in client.ask(ListNodes()).nodes if node.state == ONLINE}.intersection(nodes))):
         file["nodes"]["select"] = {"names": online[:1]}
     return file

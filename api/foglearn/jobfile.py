@@ -28,6 +28,14 @@ def read_document(path: Path) -> config.Document:
     return config.read(path)
 
 
+def document_of(job: JobSource) -> config.Document:
+    if isinstance(job, Mapping):
+        return config.Document(plain(job, ()), "")
+    if isinstance(job, str | os.PathLike):
+        return read_document(Path(job).expanduser())
+    raise ConfigError(f"job: expected the path of a job file or a dict, got {type(job).__name__}")
+
+
 def checked_spec(
     job: JobSource, name: str | None = None, changes: Mapping[str, Any] | None = None, flat: bool = False, grid: Mapping[str, Any] = {}
 ) -> dict[str, Any]:
@@ -35,12 +43,7 @@ def checked_spec(
 
     changes: values by dotted key. flat: the job is to run on nodes of one tier and one site. grid: further changes, of a sweep.
     """
-    if isinstance(job, Mapping):
-        document = config.Document(plain(job, ()), "")
-    elif isinstance(job, str | os.PathLike):
-        document = read_document(Path(job).expanduser())
-    else:
-        raise ConfigError(f"job: expected the path of a job file or a dict, got {type(job).__name__}")
+    document = document_of(job)
     if changes is not None and not isinstance(changes, Mapping):
         raise ConfigError(f"changes: expected a dict such as {{'train.lr': 0.05}}, got {type(changes).__name__}")
     for key, value in plain(changes or {}, ("changes",)).items():
@@ -88,6 +91,8 @@ def plain(value: Any, path: config.Path) -> Any:
 
 def refuse_registered(spec: dict[str, Any]) -> None:
     """ConfigError for a job that needs a registry, in a command that starts a new fleet."""
+    if "retrain" in spec:
+        raise ConfigError("retrain: this command starts a new fleet, which has captured nothing; `fogctl loop demo` shows retraining")
     if "registry" in spec["model"]:
         raise ConfigError(
             f"model.registry: this command starts a new fleet, which has no {spec['model']['registry']}; "

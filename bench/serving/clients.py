@@ -16,18 +16,19 @@ _HEAD: Final = re.compile(rb"HTTP/1.1 (\d+).*?\r\ncontent-length: (\d+).*?\r\n\r
 TIMEOUT_S: Final = 60.0
 
 
-def posted(model: str, images: Any, binary: bool = True) -> bytes:
+def posted(model: str, images: Any, binary: bool = True, id: str = "") -> bytes:
     """A whole HTTP request for these float32 images."""
     values = {"parameters": {"binary_data_size": images.nbytes}} if binary else {"data": images.ravel().tolist()}
     tensor = {"name": "input", "datatype": "FP32", "shape": images.shape, **values}
-    text = json.dumps({"inputs": [tensor], "parameters": {"binary_data_output": binary}}).encode()
+    text = json.dumps({"inputs": [tensor], "parameters": {"binary_data_output": binary}} | ({"id": id} if id else {})).encode()
     body, extra = (text + images.tobytes(), f"Inference-Header-Content-Length: {len(text)}\r\n") if binary else (text, "")
     return f"POST /v2/models/{model}/infer HTTP/1.1\r\nHost: localhost\r\n{extra}Content-Length: {len(body)}\r\n\r\n".encode() + body
 
 
-def http_loop(url: str, request: bytes, in_flight: int, seconds: float) -> tuple[list[float], float]:
+def http_loop(url: str, request: bytes | Callable[[], bytes], in_flight: int, seconds: float) -> tuple[list[float], float]:
     """(seconds of each request, requests a second), with one request at a time on each of so many connections. Any status but 200 ends the run."""
     address, latencies, sent = urlsplit(url), [], {}
+    following = request if callable(request) else lambda: request
     with ExitStack() as stack:
         lines = [stack.enter_context(socket.create_connection((address.hostname, address.port))) for _ in range(in_flight)]
         received = dict.fromkeys(lines, b"")
@@ -35,7 +36,7 @@ def http_loop(url: str, request: bytes, in_flight: int, seconds: float) -> tuple
         for line in lines:
             line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sent[line] = time.perf_counter()
-            line.sendall(request)
+            line.sendall(following())
         while sent:
             if not (readable := select.select(sent, [], [], TIMEOUT_S)[0]):
                 raise SystemExit(f"bench: {url} does not answer")
@@ -47,7 +48,7 @@ def http_loop(url: str, request: bytes, in_flight: int, seconds: float) -> tuple
                     latencies.append((now := time.perf_counter()) - sent.pop(line))
                     if now < began + seconds:
                         sent[line], received[line] = now, b""
-                        line.sendall(request)
+                        line.sendall(following())
         return latencies, len(latencies) / (time.perf_counter() - began)
 
 

@@ -42,6 +42,7 @@ from fog_coordinator.state.effects import Answer, Effect, Row, ShareResult, Tabl
 from fog_coordinator.state.invariants import violations
 from fog_coordinator.state.job_table import Check, JobTable
 from fog_coordinator.state.jobs import Job
+from fog_coordinator.state.loops import LoopTable
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.operators import Operators
 from fog_coordinator.state.quarantine import readable
@@ -102,6 +103,8 @@ class Core:
         self.job_keys = self._fleet_state.desk.keys
         self.registrar = Registrar(self._fleet_state, self.files, self.audit, self.operators, len(self.book) == len((tables or {}).get("jobs", [])))
         self.files.claims.append(lambda: project_digests(self.book, self.models))
+        self.loops = LoopTable(read, self._fleet_state.out)
+        self.files.claims.append(self.loops.digests)
         self._settling = Settling(self._fleet_state)
         self._watchdog = Watchdog(self._fleet_state)
         self.director = self._watchdog.director

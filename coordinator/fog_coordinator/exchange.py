@@ -27,6 +27,7 @@ from fog_common.wire.parts import MAX_MESSAGE_BYTES, ControlCodec, smallest
 from fog_coordinator.accounts.own_models import believed_models
 from fog_coordinator.accounts.rate_limit import RateLimit
 from fog_coordinator.api import verbs
+from fog_coordinator.api.cycles import step_loops
 from fog_coordinator.core import Core
 from fog_coordinator.files.holdings import NOT_NAMED
 from fog_coordinator.files.uploads import FilePeer
@@ -193,6 +194,7 @@ class Exchange:
         if at is not None and at <= now:
             if self._core.files.uploads.under_way():
                 self._core.files.uploads.payload_bytes = self._longest
+            step_loops(self._core, now)
             self._core.on_timer(now)
             self._send_files(self._core.files.uploads.take())
         at = self._letters.next_timer()

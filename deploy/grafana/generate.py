@@ -423,6 +423,21 @@ def serving() -> Json:
                 about="Samples per second answered by a side head (exit), the last block (last), or an entry node in place of its chain (fallback).",
                 stack=True,
             ),
+            series(
+                "Drift by node",
+                "short",
+                (f"fog_serving_drift_ratio{J}", "{{job}} {{node}}"),
+                top=1,
+                about="Distance from the node's own first requests. Three significant windows above 0.15 raise the alarm.",
+            ),
+            series("Nodes that report drift", "short", (f"fog_serving_drifting{J}", "{{job}} {{node}}"), stack=True),
+            series("Accuracy on labels", "percentunit", (f"fog_serving_accuracy_ratio{J}", "{{job}} {{node}}"), top=1, bottom=None),
+            series(
+                "Captured examples",
+                "short",
+                (by("job", f"fog_serving_captured_rows{J}"), "{{job}} captured"),
+                (by("job", f"fog_serving_labelled_rows{J}"), "{{job}} labelled"),
+            ),
             series("Version by node", "short", (f"fog_serving_version{J}", "{{node}} {{model}}")),
             series("Agreement on the canaries", "percentunit", (f"fog_rollout_agreement_ratio{J}", "{{job}}"), top=1, bottom=None),
             series(

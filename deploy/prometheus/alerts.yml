@@ -158,6 +158,14 @@ groups:
           summary: 'Entry nodes of {{ $labels.job }} compute the whole model, because their segments do not answer.'
           description: 'The answers are correct, but take more time or energy. `fogctl job status {{ $labels.job }}` names the nodes and the reason.'
 
+      - alert: FogServingDrift
+        expr: fog_serving_drifting == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The requests to {{ $labels.job }} on {{ $labels.node }} have changed.'
+          description: 'Only labels tell whether the answers have suffered, so label some examples there. `fogctl job status {{ $labels.job }}` names what has changed.'
+
       - alert: FogRolloutWaiting
         expr: fog_rollout_state{state!~"done|rolled_back"} == 1 and on (job) fog_job_state{state="running"} == 1
         for: 1h

@@ -27,6 +27,7 @@ from fogctl.verbs import (
     infer,
     jobs,
     logs,
+    loop,
     methods,
     models,
     new,
@@ -72,6 +73,7 @@ replay.register(app)
 infer.register(app)
 serving.register(app)
 rollout.register(app)
+app.add_typer(loop.app, name="loop")
 plan.register(app)
 topology.register(app)
 top.register(app)

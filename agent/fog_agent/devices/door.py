@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from fog_agent.devices.forms import RequestForm, form_of
 from fog_agent.http.errors import HttpError
-from fog_agent.worker.effects import Note, PublishReply, Trace
+from fog_agent.worker.effects import Note, PublishReply, TakeLabels, Trace
 from fog_agent.worker.frames import WorkerSetup
 from fog_agent.worker.tickets import NO_TASK
 from fog_common.runtime.host import Host
@@ -41,9 +41,12 @@ class _Open(Struct, frozen=True, gc=False):
 
 
 class DeviceDoor:
-    def __init__(self, setup: WorkerSetup, model: str, host: Host, emit: Callable[[PublishReply | Note | Trace], None]) -> None:
+    def __init__(self, setup: WorkerSetup, model: str, host: Host, emit: Callable[[PublishReply | Note | Trace | TakeLabels], None]) -> None:
         self.kind = topics.infer_kind(model)
-        self.filters = tuple(topics.inbox_filters(setup.fleet, setup.site, setup.node, self.kind))
+        self.feedback_kind = topics.feedback_kind(model)
+        self.filters = tuple(
+            each for kind in (self.kind, self.feedback_kind) for each in topics.inbox_filters(setup.fleet, setup.site, setup.node, kind)
+        )
         self.counters: dict[str, float] = {}
         """Of requests that the task has not seen, and of answers that could not be sent."""
         self._setup, self._model, self._host, self._emit = setup, model, host, emit
@@ -57,13 +60,22 @@ class DeviceDoor:
         """payload_bytes: longest message that the brokers are known to pass on; 0 = of any length."""
         self._table, self._reply_bytes = table or DeviceTable(), smallest(MESSAGE_BYTES, payload_bytes)
 
-    def on_request(self, now: float, user: str, payload: bytes, retained: bool) -> None:
+    def _admits(self, user: str, payload: bytes, retained: bool) -> bool:
         """user: the sender's level of the topic. An empty message only clears a retained one."""
         if retained or not payload:
             self._count("rejected_retained_total")
-            return
-        if not self._table.site_of(user):
+        elif not self._table.site_of(user):
             self._stranger(user)
+        else:
+            return True
+        return False
+
+    def on_feedback(self, user: str, payload: bytes, retained: bool) -> None:
+        if self._admits(user, payload, retained):
+            self._emit(TakeLabels(user, payload))
+
+    def on_request(self, now: float, user: str, payload: bytes, retained: bool) -> None:
+        if not self._admits(user, payload, retained):
             return
         form, offering = form_of(payload), self._host.offering
         try:
@@ -79,7 +91,7 @@ class DeviceDoor:
         except Exception as error:
             refusal = self._refusal(error)
             count_request(self.counters, refusal.reason)
-            self._reply(user, form.refusal(refusal))
+            self.reply(user, form.refusal(refusal))
             del refusal  # its traceback holds the payload
             return
         self._ticket -= 1
@@ -94,7 +106,7 @@ class DeviceDoor:
         if not self._waiting[request.user]:
             del self._waiting[request.user]
         if isinstance(reply, InferRefusal):
-            self._reply(request.user, request.form.refusal(HttpError(reply.reason, reply.why)))
+            self.reply(request.user, request.form.refusal(HttpError(reply.reason, reply.why)))
             return
         try:
             payload = self._encoded(request, reply)
@@ -103,7 +115,7 @@ class DeviceDoor:
             self._count(ERRORS[refusal.reason])
             payload = request.form.refusal(refusal)
             del refusal
-        self._reply(request.user, payload)
+        self.reply(request.user, payload)
 
     def _count(self, name: str) -> None:
         self.counters[name] = self.counters.get(name, 0.0) + 1.0
@@ -114,7 +126,7 @@ class DeviceDoor:
             raise HttpError("too_large", f"the answer is longer than the {limit} bytes of a message; send fewer samples, or name fewer outputs")
         return payload
 
-    def _reply(self, user: str, payload: bytes) -> None:
+    def reply(self, user: str, payload: bytes) -> None:
         setup = self._setup
         if site := self._table.site_of(user):
             topic = topics.inbox(setup.fleet, site, user, setup.node, setup.site, topics.answer_kind(self._model))

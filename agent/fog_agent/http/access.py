@@ -32,15 +32,15 @@ def why_off(config: HttpConfig) -> str:
     return f"{missing} is not installed; for HTTP: pip install 'foglearn[serve]'" if missing else ""
 
 
-def bearer_token(config: HttpConfig) -> bytes:
-    """b'' without `token_file`. ConfigError if the file cannot be read or holds no usable token."""
-    if not config.token_file:
+def bearer_token(config: HttpConfig, key: str = "token_file") -> bytes:
+    """b'' without that key. ConfigError if the file cannot be read or holds no usable token."""
+    if not (file := getattr(config, key)):
         return b""
-    token = credential(config.token_file, "http.token_file").strip()
+    token = credential(file, f"http.{key}").strip()
     if not re.fullmatch(rf"[!-~]{{{LEAST_TOKEN},1000}}", token):
-        raise ConfigError(
-            f"http.token_file: {config.token_file} must hold one word of {LEAST_TOKEN} to 1000 ASCII characters; `openssl rand -hex 32` makes one"
-        )
+        raise ConfigError(f"http.{key}: {file} must hold one word of {LEAST_TOKEN} to 1000 ASCII characters; `openssl rand -hex 32` makes one")
+    if key != "token_file" and token.encode() == bearer_token(config):
+        raise ConfigError(f"http.{key}: every client of the model has this token, and could read the captured examples; make another")
     return token.encode()
 
 

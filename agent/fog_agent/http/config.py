@@ -28,6 +28,9 @@ class HttpConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """The largest number of open connections. Beyond it, a new connection replaces the one that has been idle for longest."""
     client_timeout_s: Annotated[float, Meta(gt=0, le=3600)] = 30.0
     """How many seconds a client has for each of these: sending the headers of its next request, sending the body, and reading the response."""
+    label_token_file: str = ""
+    """A file with the token of the labelling page at `/label`, which shows the captured examples. Without it there is no such page. The token
+    must differ from that of `token_file`."""
 
     def __post_init__(self) -> None:
         try:

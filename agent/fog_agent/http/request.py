@@ -126,7 +126,11 @@ class PostedRequest(Struct, frozen=True, gc=False):
     @property
     def short_id(self) -> str:
         """The id by which the worker recognises a retry."""
-        return self.id if len(self.id) <= ID_CHARS else sha256(self.id.encode()).hexdigest()
+        return short_id(self.id)
+
+
+def short_id(id: str) -> str:
+    return id if len(id) <= ID_CHARS else sha256(id.encode()).hexdigest()
 
 
 _REQUEST: Final = msgspec.json.Decoder(_Request)

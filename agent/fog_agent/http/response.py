@@ -16,6 +16,7 @@ from fog_agent.http.values import best_columns, to_json
 from fog_common.runtime.requests import Offering
 from fog_common.wire.serving import Signature
 from fog_learning.data.served_columns import column_order
+from fog_learning.serving.inference.checks import is_classifier
 from fog_learning.serving.inference.messages import InferAnswer, InferTensor, packed_texts
 
 CLASS: Final = "class"
@@ -88,5 +89,4 @@ def encode_answer(
 
 
 def _names_classes(signature: Signature) -> bool:
-    first = signature.outputs[0]
-    return first.datatype != "BYTES" and first.shape[1:] == (len(signature.classes),) and all(spec.name != CLASS for spec in signature.outputs)
+    return is_classifier(signature) and all(spec.name != CLASS for spec in signature.outputs)

@@ -23,6 +23,7 @@ from fog_agent.http.access import bearer_token
 from fog_agent.http.body import ARRIVED, FREE_BYTES, BodyBudget, RequestBody
 from fog_agent.http.config import HttpConfig
 from fog_agent.http.errors import HttpError
+from fog_agent.http.label_page import label_page, next_example
 from fog_agent.http.request import JSON_LENGTH, parse_request
 from fog_agent.http.response import encode_answer, model_metadata, needed_outputs
 from fog_agent.http.worker_interface import Inference
@@ -46,8 +47,15 @@ ENDPOINTS: Final = {
     "/v2/health/live": "live",
     "/v2/health/ready": "ready",
     "/v2": "server",
+    "/v2/models/{model}/feedback": "feedback",
+    "/label": "label_page",
+    "/label/next": "label_next",
+    "/label/feedback": "label_feedback",
 }
-WITHOUT_TOKEN: Final = ("live", "ready")
+WITHOUT_TOKEN: Final = ("live", "ready", "label_page")
+PAGE: Final = ("label_page", "label_next", "label_feedback")
+"""These have a token of their own."""
+POSTED: Final = ("infer", "feedback", "label_next", "label_feedback")
 MEDIA_TYPES: Final = (b"", b"application/json", b"application/octet-stream", b"application/x-www-form-urlencoded", b"text/plain")
 """Of a request. curl and fetch() say one of the last two unless they are told otherwise."""
 JSON: Final = "application/json"
@@ -66,6 +74,7 @@ class InferenceApp:
         """Requests that were refused before the task saw them, and the stage `network` of answered ones."""
         self._worker = worker
         self._token = bearer_token(config)
+        self._label_token = bearer_token(config, "label_token_file")
         self._budget = BodyBudget(config)
         self._faults = Repeats()
         self._replies: deque[tuple[asyncio.Future[InferReply], InferReply]] = deque()
@@ -81,11 +90,17 @@ class InferenceApp:
             self._admit(endpoint, scope["method"], headers)
             if endpoint == "infer":
                 response, task_s = await self._infer(names, headers, body, receive, ARRIVED in scope.get("state", ()))
+            elif endpoint == "label_page":
+                response = label_page()
+            elif endpoint in POSTED:
+                response = await self._labels(endpoint, names, await body.read(headers, receive))
             else:
                 response = self._describe(endpoint, names)
         except Exception as error:
             refusal = error if isinstance(error, HttpError) else self._fault(error)
-            if endpoint == "infer" or refusal.reason != "not_ready":  # a probe that hears "not yet" has its answer
+            if endpoint == "infer" or (
+                refusal.reason != "not_ready" and endpoint not in (*POSTED, *PAGE)
+            ):  # a probe that hears "not yet" has its answer
                 self.count_error(refusal.reason)
             response = _refusal(refusal)
             del refusal  # its traceback holds the body
@@ -101,17 +116,22 @@ class InferenceApp:
             observe(self.counters, "network", time.perf_counter() - began - task_s)
 
     def _admit(self, endpoint: str, method: str, headers: Mapping[bytes, bytes]) -> None:
-        if self._token and endpoint not in WITHOUT_TOKEN:
+        own = self._label_token if endpoint in PAGE else self._token
+        if not own and endpoint in PAGE:
+            raise HttpError("not_found", "the labelling page is off; set http.label_token_file in the agent's configuration")
+        if own and endpoint not in WITHOUT_TOKEN:
             scheme, _, token = headers.get(b"authorization", b"").partition(b" ")
-            if not hmac.compare_digest(token.strip(), self._token) or scheme.lower() != b"bearer":
+            if not hmac.compare_digest(token.strip(), own) or scheme.lower() != b"bearer":
                 raise HttpError("unauthorized", "send this node's token as `Authorization: Bearer TOKEN`", headers={"www-authenticate": "Bearer"})
-        if not self._token and b"origin" in headers:  # any web page can make a browser post to loopback
+        if not own and b"origin" in headers:  # any web page can make a browser post to loopback
             raise HttpError("unauthorized", "requests of web pages need a token; set http.token_file in the agent's configuration", 403)
-        if not self._token and not _THIS_MACHINE.fullmatch(headers.get(b"host", b"localhost")):  # DNS rebinding
+        if not own and not _THIS_MACHINE.fullmatch(headers.get(b"host", b"localhost")):  # DNS rebinding
             raise HttpError("unauthorized", "without a token this server answers to localhost and to its address only; see the header Host", 403)
         if not endpoint:
-            raise HttpError("not_found", "no such path; there are /v2, /v2/health/live|ready and /v2/models/NAME[/versions/N][/ready|/infer]")
-        if method not in (allowed := ("POST",) if endpoint == "infer" else ("GET", "HEAD")):
+            raise HttpError(
+                "not_found", "no such path; there are /v2, /v2/health/live|ready and /v2/models/NAME[/versions/N][/ready|/infer|/feedback]"
+            )
+        if method not in (allowed := ("POST",) if endpoint in POSTED else ("GET", "HEAD")):
             raise HttpError("unsupported", f"this path takes {allowed[0]}, not {method}", 405, {"allow": ", ".join(allowed)})
 
     def _describe(self, endpoint: str, names: Mapping[str, str]) -> Response:
@@ -155,6 +175,16 @@ class InferenceApp:
         body.release()
         body.hold(len(response.body))
         return response, reply.queue_s + reply.compute_s
+
+    async def _labels(self, endpoint: str, names: Mapping[str, str], content: bytes) -> Response:
+        _chosen(self._worker.offering, names)
+        monitor = self._worker.monitor
+        assert monitor is not None
+        if endpoint == "label_next":
+            status, reply = 200, await asyncio.to_thread(next_example, monitor.allowed_store(), content)
+        else:
+            status, reply = await asyncio.wrap_future(monitor.feedback(content))
+        return Response(reply, status, {"cache-control": "no-store"}, JSON)
 
     def _ask(self, request: InferRequest) -> asyncio.Future[InferReply]:
         loop, thread = asyncio.get_running_loop(), threading.get_ident()

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from fog_common.runtime.requests import Offering
 from fog_learning.serving.inference.messages import InferReply, InferRequest
+
+if TYPE_CHECKING:
+    from fog_agent.monitor.monitor import Monitor
 
 
 class Inference(Protocol):
@@ -15,6 +18,11 @@ class Inference(Protocol):
     @property
     def offering(self) -> Offering:
         """The versions that take requests now. Takes no lock."""
+        ...
+
+    @property
+    def monitor(self) -> Monitor | None:
+        """Takes labels."""
         ...
 
     def ask(self, request: InferRequest, on_reply: Callable[[InferReply], None], soon: Callable[[Callable[[], None]], object] | None = None) -> None:

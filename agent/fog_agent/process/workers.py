@@ -34,7 +34,7 @@ from fog_agent.process.forked import Forked
 from fog_agent.supervised import exit_reason
 from fog_agent.supervisor import CANNOT_START
 from fog_agent.worker import pipe
-from fog_agent.worker.frames import Assign, State, Stop, WorkerSetup
+from fog_agent.worker.frames import Assign, State, Stop, Throttle, WorkerSetup
 from fog_common.program import tether
 from fog_common.program.child import environment, resident_bytes
 from fog_common.program.logs import without_stamp
@@ -131,6 +131,7 @@ class Workers:
     def __init__(self, config: AgentConfig, folder: Path, datasets: dict[str, str], on_event: Callable[[WorkerEvent], None]) -> None:
         self._config, self._folder, self._datasets, self._on_event = config, folder, datasets, on_event
         self._running: dict[str, _Worker] = {}
+        self._throttle = Throttle()
         self._warm = WarmSpawner(folder / "spawner.sock") if config.warm_spawner else None
 
     def start(self, job: str, incarnation: int, light: bool = False, http: HttpConfig | None = None) -> None:
@@ -165,6 +166,7 @@ class Workers:
             log_level=config.log_level,
             http=http,
             providers=config.providers,
+            capture=config.policy.capture,
         )
         try:
             (self._folder / "logs").mkdir(parents=True, exist_ok=True)
@@ -173,7 +175,17 @@ class Workers:
             self._on_event(Ended(job, incarnation, CANNOT_START, f"cannot start: {error}"))
             return
         self._running[job] = worker
+        if self._throttle.why:
+            worker.throttle(self._throttle)
         worker.start()
+
+    def throttle(self, throttle: Throttle) -> None:
+        """Tell all workers, and those that start later."""
+        if throttle != self._throttle:
+            log.info("%s", throttle.why or "training goes on at full speed")
+            self._throttle = throttle
+            for worker in self._running.values():
+                worker.throttle(throttle)
 
     def assign(self, job: str, desired: DesiredJob) -> None:
         if worker := self._running.get(job):
@@ -215,6 +227,7 @@ class _Worker:
     def __init__(self, setup: WorkerSetup, launch: Launch, log: LogFile, on_event: Callable[[WorkerEvent], None]) -> None:
         self._setup, self._launch, self._log, self._on_event = setup, launch, log, on_event
         self._assignment: deque[DesiredJob] = deque(maxlen=1)
+        self._throttle: deque[Throttle] = deque(maxlen=1)
         self._orders: queue.SimpleQueue[bool] = queue.SimpleQueue()
         """One True per change; False ends the thread."""
         self._stop = False
@@ -234,6 +247,10 @@ class _Worker:
     def assign(self, desired: DesiredJob) -> None:
         self.has_children = "learner" in desired.spec or "strategy" in desired.spec
         self._assignment.append(desired)
+        self._orders.put(True)
+
+    def throttle(self, throttle: Throttle) -> None:
+        self._throttle.append(throttle)
         self._orders.put(True)
 
     def stop(self) -> None:
@@ -321,6 +338,8 @@ class _Worker:
         try:
             pipe.send(self._ours, self._setup)
             while self._orders.get():
+                if self._throttle:
+                    pipe.send(self._ours, self._throttle.popleft())
                 while self._assignment and not self._stop:
                     pipe.send(self._ours, Assign(self._assignment.popleft()))
                 if self._stop:

@@ -61,6 +61,13 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
         options["groups"] = groups_on(desired.placement.tasks, setup.node)
     if is_pretrained(job.model) and setup.backend == "torch":
         options["feature_cache"] = Path(setup.state_dir) / "features.sqlite"
+    parent = {job.retrain.model: str(files.path(job.retrain.source.digest))} if job.retrain and job.retrain.source else {}
+    if job.retrain and setup.backend == "torch":
+        from fog_agent.monitor.frozen import frozen_copy
+        from fog_learning.training.captured import CAPTURED
+
+        options |= {"paths": setup.datasets | {CAPTURED: str(frozen_copy(setup, job.retrain.name))}} if slots[0] else {}
+        options |= {} if job.learner else {"inherited": desired.inputs}
     if desired.light:
         os.environ.setdefault("NUMPY_MADVISE_HUGEPAGE", "0")  # huge pages in the heap make memory resident that nothing uses
     if method_of(job).serves:
@@ -76,6 +83,7 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
             options |= _learner_options(setup, job, desired)
         elif job.learner.shipped is not None or job.learner.weight_files:
             options |= {"allow_models": (), "on_unfit": lambda why: _end("it needs the Learner's files, so a new worker starts with them")}
+        options["weights"] |= parent
         return open_backend("learner", job, *slots, roles=roles, trial=desired.inputs is None, **options)
     if desired.light and setup.backend == "torch" and find_spec("numpy") is not None:
         from fog_learning.training.backends.plain import PlainBackend

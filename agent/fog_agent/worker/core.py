@@ -44,6 +44,7 @@ from fog_common.wire.messages import DesiredJob, WorkerState
 from fog_common.wire.parts import smallest
 from fog_common.wire.planes import Planes
 from fog_common.wire.privacy import EPSILON_SPENT
+from fog_learning.core.op import no_step
 from fog_learning.core.op_table import Op
 from fog_learning.core.registry import method_of
 from fog_learning.privacy.secrets import NodeSecrets
@@ -105,6 +106,7 @@ class WorkerCore:
         self._prepared: Prepared | None = None
         self._door: DeviceDoor | None = None
         self._refusals: tuple[str, ...] = ()
+        self._yields = ""
         self._unreached = ""
         """Reason for which the last attempt to reach the broker failed; '' while it is reached."""
         self._max_payload = 0
@@ -151,7 +153,18 @@ class WorkerCore:
         deaf = f"the broker refuses {self.setup.broker.login} the subscription {', '.join(self._denied)}; correct its access list"
         lonely = (f"no connection to the broker: {self._unreached}",) if self._unreached and self.phase == "connecting" else ()
         between = self.host.problems if self.host is not None else ()
+        if self._yields and self.phase == "ready" and self._trains:
+            between = (*between, self._yields)
         return (*self._table_trust.problems, *self._refusals, *disk, *lonely, *((deaf,) if self._denied else ()), *between)
+
+    @property
+    def _trains(self) -> bool:
+        job = self.desired
+        return job is not None and "registry" not in job.spec.get("model", {}) and bool(hosting.slots_of(job, self.setup.node)[0])
+
+    def is_training(self, compute: Compute) -> bool:
+        """For any thread."""
+        return (row := self._rows.get(compute.op)) is not None and row.steps is not no_step and self._trains
 
     def secrets(self, random: Callable[[int], bytes], aes: bool) -> NodeSecrets:
         """Return what the ops of a private job get from this node. aes: of its processor; a sealed job knows those of all its nodes."""
@@ -209,6 +222,15 @@ class WorkerCore:
             self._effects.append(Respond(ticket, None))
         else:
             self.host.on_request(now, ticket, message)
+
+    def on_labelled(self, device: str, reply: bytes) -> None:
+        """The end of a TakeLabels."""
+        assert self._door is not None
+        self._door.reply(device, reply)
+
+    def on_throttle(self, why: str) -> None:
+        """why: training yields; '' if it does not."""
+        self._yields, self._urgent = why, True
 
     def on_congested(self) -> None:
         """The shell has dropped a PublishReply."""
@@ -309,6 +331,8 @@ class WorkerCore:
         try:
             if self._door is not None and route.kind == self._door.kind:
                 self._door.on_request(now, route.sender, payload, retained)
+            elif self._door is not None and route.kind == self._door.feedback_kind:
+                self._door.on_feedback(route.sender, payload, retained)
             else:
                 self._effects += hosting.blame(self._hosted, route.sender, self._hosted.on_frame(now, route, payload))
         except Exception as error:  # whatever a frame does, it does not end the worker

@@ -41,6 +41,13 @@ class PublishReply(PublishFrame, frozen=True):
     """The reply to a device. No window bounds these, so a shell whose connection is congested drops them."""
 
 
+class TakeLabels(Struct, frozen=True):
+    """A device's message with labels; ends as on_labelled."""
+
+    device: str
+    payload: bytes
+
+
 class Note(Struct, frozen=True):
     """One fact for the log."""
 
@@ -55,4 +62,6 @@ class Trace(Struct, frozen=True):
     error: Exception
 
 
-Effect = Prepare | Connect | Subscribe | Unsubscribe | Reslot | Note | Trace | State | PublishFrame | Compute | Withdraw | Persist | Respond
+Effect = (
+    Prepare | Connect | Subscribe | Unsubscribe | Reslot | Note | Trace | State | PublishFrame | Compute | Withdraw | Persist | Respond | TakeLabels
+)

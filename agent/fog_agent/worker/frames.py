@@ -6,6 +6,7 @@ from msgspec import Struct
 
 from fog_agent.http.config import HttpConfig
 from fog_agent.module_trust import ModuleTrust
+from fog_agent.monitor.config import CapturePolicy
 from fog_common.bus.base import BrokerConfig
 from fog_common.energy.model import EnergyConfig, PowerModel
 from fog_common.identity.config import IdentityConfig
@@ -56,12 +57,20 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     """Execution providers for serving; None: all that the runtime has."""
     sd_card: bool = False
     privacy_budgets: dict[str, PrivacyBudget] = {}
+    capture: CapturePolicy = CapturePolicy()
 
 
 class Assign(Struct, frozen=True, tag="assign"):
     """Daemon -> worker: the job as the coordinator wants it on this node; repeated on every change."""
 
     desired: DesiredJob
+
+
+class Throttle(Struct, frozen=True, tag="throttle"):
+    """Daemon -> worker: train for this share of the time only."""
+
+    duty: float = 1.0
+    why: str = ""
 
 
 class Stop(Struct, frozen=True, tag="stop"):
@@ -75,4 +84,4 @@ class State(Struct, frozen=True, tag="state"):
     urgent: bool = False
 
 
-Frame = WorkerSetup | Assign | Stop | State
+Frame = WorkerSetup | Assign | Throttle | Stop | State

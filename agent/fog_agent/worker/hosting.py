@@ -218,7 +218,7 @@ def plane_of(route: topics.Route, host: Host, tier: str) -> str:
     """The plane of a received frame; between sites it is `up` if the sender's tier is not above this node's."""
     if route.plane in {"d2d", "cast"}:
         return route.plane
-    sender = "thing" if route.kind.startswith(topics.infer_kind("")) else host.table.tier_of(route.sender)
+    sender = "thing" if route.kind.startswith((topics.infer_kind(""), topics.feedback_kind(""))) else host.table.tier_of(route.sender)
     return "up" if TIERS.index(tier) >= TIERS.index(sender) else "down"
 
 

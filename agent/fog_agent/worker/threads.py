@@ -29,13 +29,15 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from fog_agent.http.errors import HttpError
+from fog_agent.monitor.feedback import feedback_refusal
 from fog_agent.node import probes
 from fog_agent.worker import hosting, pipe
 from fog_agent.worker.backends import first_backend, with_providers
 from fog_agent.worker.checkpoint_store import CheckpointStore, CheckpointThread, Saved, SaveRefused, SaveUnfit, save_seconds
 from fog_agent.worker.core import WorkerCore
-from fog_agent.worker.effects import Connect, Note, Prepare, PublishReply, Reslot, Subscribe, Trace, Unsubscribe
-from fog_agent.worker.frames import Assign, State, Stop, WorkerSetup
+from fog_agent.worker.effects import Connect, Note, Prepare, PublishReply, Reslot, Subscribe, TakeLabels, Trace, Unsubscribe
+from fog_agent.worker.frames import Assign, State, Stop, Throttle, WorkerSetup
 from fog_agent.worker.hosting import Prepared
 from fog_agent.worker.lanes import BUS_SHORT_S, Lender, OpLanes, Soon
 from fog_agent.worker.log_lines import LogLines
@@ -56,17 +58,22 @@ from fog_common.program.heap import keep_freed_memory, release_spare, return_fre
 from fog_common.program.logs import log_to_stderr
 from fog_common.program.spill import SpillFolder
 from fog_common.runtime.effects import Compute, Persist, Withdraw
+from fog_common.runtime.host import Host
 from fog_common.runtime.personalised_models import KEEP
 from fog_common.runtime.requests import Offering, Requested, Respond
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.messages import DesiredJob
 from fog_common.wire.planes import WRITTEN
+from fog_common.wire.serving import Deployment
 from fog_learning.core.backend import Backend
+from fog_learning.core.registry import plan_of
 from fog_learning.serving.inference.messages import InferReply, InferRequest
+from fog_learning.training.pacing import Pacer
 
 if TYPE_CHECKING:
     from fog_agent.http.frontend import HttpFrontend
+    from fog_agent.monitor.monitor import Monitor
     from fog_learning.privacy.guard import PrivacyGuard
 
 
@@ -102,6 +109,13 @@ class DaemonGone(Struct, frozen=True):
     """The socket closed."""
 
 
+class Labelled(Struct, frozen=True):
+    """The monitor's reply to a device."""
+
+    device: str
+    reply: bytes
+
+
 class Worker:
     """One worker process: performs the core's effects and passes events to it."""
 
@@ -130,6 +144,8 @@ class Worker:
         self._http: HttpFrontend | None = None
         self._guard: PrivacyGuard | None = None
         self._ended = threading.Event()
+        self._pacer = Pacer()
+        self.monitor: Monitor | None = None
 
     # -- life ------------------------------------------------------------------------------
 
@@ -205,6 +221,11 @@ class Worker:
                 core.on_bus(now, item)
             case Assign(desired):
                 core.on_assign(now, desired)
+            case Throttle(duty, why):
+                self._pacer.set(duty)
+                core.on_throttle(why)
+            case Labelled(device, reply):
+                core.on_labelled(device, reply)
             case OpDone(compute, outputs, numbers, seconds):
                 core.on_ran(now, compute, outputs, numbers, seconds)
             case OpFailed(compute, why):
@@ -227,6 +248,8 @@ class Worker:
     def _end(self) -> None:
         if self._http is not None:
             self._http.close()
+        if self.monitor is not None:
+            self.monitor.close()
         self._ops.close()
         if self._disk is not None:
             for persist in self.core.unwritten():
@@ -252,6 +275,8 @@ class Worker:
                         self._ops.put(effect, lender)
                     case Respond():
                         self._tickets.redeem(effect)
+                    case TakeLabels(device, payload):
+                        self._take_labels(device, payload)
                     case Withdraw(serial):
                         if (unbegun := self._ops.withdraw(serial)) is not None:
                             self.core.on_withdrawn(unbegun)
@@ -328,6 +353,7 @@ class Worker:
         """Start the HTTP server, the thread of Saves and the connection to the broker, for the new host."""
         setup, host = self._setup, self.core.host
         assert host is not None
+        self._start_monitor(host)
         if setup.http is not None:
             from fog_agent.http.frontend import HttpFrontend
 
@@ -339,6 +365,28 @@ class Worker:
         self._bus.subscribe(*filters)
         self._bus.start()
 
+    def _start_monitor(self, host: Host) -> None:
+        assert self._prepared is not None and self.core.desired is not None
+        if (deployment := self.core.desired.deployment) is None or deployment.segment:
+            return
+        from fog_agent.monitor.monitor import Monitor
+
+        def look() -> tuple[list[Any], Offering, Deployment | None]:
+            with self._turn:
+                return host.take_answered(), host.offering, self.core.desired.deployment if self.core.desired else None
+
+        plan: Any = plan_of(self._prepared.job)[1]
+        self.monitor = Monitor(self._setup, deployment.model, plan, look, getattr(self._prepared.backend, "sessions", {}))
+        if self.monitor.wanted:
+            self.monitor.start()
+
+    def _take_labels(self, device: str, payload: bytes) -> None:
+        assert self.monitor is not None
+        try:
+            self.monitor.feedback(payload, device).add_done_callback(lambda done: self._inbox.put(Labelled(device, done.result()[1])))
+        except HttpError as error:
+            self.core.on_labelled(device, feedback_refusal(error))
+
     def _send(self, report: State) -> None:
         """Send a report to the daemon, with the CPU seconds and the memory of this process."""
         if (offering := self.offering).model and offering is not self._trimmed:
@@ -346,6 +394,8 @@ class Worker:
             threading.Thread(target=return_freed_memory, name="trim", daemon=True).start()
         if self._prepared is not None:
             report = State(with_providers(report.state, self._prepared.backend), report.urgent)
+        if self.monitor is not None:
+            report = State(self.monitor.reported(report.state), report.urgent)
         if self._http is not None:
             self._http.open()  # its port may have become free
             report = State(self._http.reported(report.state, self._setup.metrics), report.urgent)
@@ -397,18 +447,21 @@ class Worker:
         host, prepared = self.core.host, self._prepared
         assert host is not None and prepared is not None
         clock = _op_time if self._setup.shares_machine else time.perf_counter
-        began = clock()
+        began, rested_s = clock(), self._pacer.rested_s
         try:
             if compute.op == KEEP:
                 outputs, numbers = keep(host, prepared.job, prepared.backend, self.core.desired, compute, partial(write_model, self._setup))
             else:
-                outputs, numbers = hosting.run(
-                    host, prepared.job, self._guard or prepared.backend, compute, self._files, self._store.log, on_begun=self._on_begun
-                )
+                with self._pacer.pacing() if self.monitor is None and self.core.is_training(compute) else contextlib.nullcontext():
+                    outputs, numbers = hosting.run(
+                        host, prepared.job, self._guard or prepared.backend, compute, self._files, self._store.log, on_begun=self._on_begun
+                    )
         except OpError as error:
             log.exception("op failed op=%s task=%s", compute.op, compute.task)
             return OpFailed(compute, str(error))
         busy, duty = clock() - began, self._setup.duty
+        if not self._setup.shares_machine:  # a night's pause says nothing of the node's speed
+            busy = max(0.0, busy - (self._pacer.rested_s - rested_s))
         if duty < 1.0:
             self._ended.wait(busy * (1.0 / duty - 1.0))
         return OpDone(compute, outputs, numbers, busy / duty)

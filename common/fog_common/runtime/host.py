@@ -381,6 +381,10 @@ class Host:
     def offering(self) -> Offering:
         return self._reception.offering
 
+    def take_answered(self) -> list[Any]:
+        """See Machine.take_answered."""
+        return self._reception.take_answered()
+
     @property
     def measured(self) -> dict[str, float]:
         """Last value of every `Measure`, by name."""

@@ -77,6 +77,23 @@ SERVING: Final = (
     Metric("fog_rollout_shadowed_requests", "gauge", "Requests that the canaries have run through both versions.", ("job",)),
     Metric("fog_rollout_agreement_ratio", "gauge", "Fraction of the shadowed requests on which both versions agree.", ("job",)),
     Metric("fog_rollout_stuck_nodes", "gauge", "Nodes that have failed to switch and still serve another version.", ("job",)),
+    Metric(
+        "fog_serving_drift_ratio",
+        "gauge",
+        "Total variation between the node's last window and its reference, in the feature that differs most.",
+        ("job", "node"),
+    ),
+    Metric(
+        "fog_serving_drifting",
+        "gauge",
+        "1 while the node reports drift, otherwise 0. It is absent while the node learns its reference.",
+        ("job", "node"),
+    ),
+    Metric("fog_serving_captured_rows", "gauge", "Examples in the node's store of captured requests.", ("job", "node")),
+    Metric("fog_serving_labelled_rows", "gauge", "Captured examples that have a label.", ("job", "node")),
+    Metric(
+        "fog_serving_accuracy_ratio", "gauge", "Accuracy of the answering version on the node's newest 200 labelled random examples.", ("job", "node")
+    ),
 )
 """The metrics that only jobs that serve have."""
 

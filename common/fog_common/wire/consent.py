@@ -16,7 +16,7 @@ from fog_common.wire.types import FEW
 Ids = Annotated[tuple[Id, ...], Meta(max_length=FEW)]
 Sharing = bool | Literal["site", "fleet", "none"] | Ids
 """Nodes that may get rows by the job's word: those of the owner's site, all (true), none (false), or those that are named."""
-Statistic = Literal["class_counts", "rating", "own_model", "data_stats"]
+Statistic = Literal["class_counts", "rating", "own_model", "data_stats", "drift"]
 """A figure about its rows that a node may withhold. rating: of a model, on the rows that the node holds out. own_model: the model
 that it has for itself at the end of a job. data_stats: all that `fogctl data stats` asks for."""
 

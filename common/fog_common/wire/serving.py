@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from fog_common.ids import Id
 from fog_common.wire.inputs import ColumnKind, Scale
 from fog_common.wire.media import ImageInput, TextInput
+from fog_common.wire.monitoring import MonitorState
 from fog_common.wire.split import NodeSplit, SplitState
 from fog_common.wire.types import FEW, MANY, Amount, Finite, Hash, Label, Names, Ratio, Task, TaskOrNone, Text, Texts, Whole, Word
 from fog_common.wire.windows import Windowing
@@ -291,6 +292,8 @@ class Deployment(Struct, frozen=True):
     """Segments to which the node may have to send activations. It measures the way there."""
     max_batch: Whole | UnsetType = UNSET
     """Fewer rows than `method.max_batch`, if the node has no memory for more."""
+    compares: bool | UnsetType = UNSET
+    """`active` and `standby` answer the node's labelled, held-out rows."""
 
     @property
     def releases(self) -> tuple[Release, ...]:
@@ -356,3 +359,5 @@ class ServingState(Struct, frozen=True):
     """Of the version that answers, or of a helper's blocks. A live worker adds it."""
     memory: MeasuredMemory | UnsetType = UNSET
     """A live worker adds this, too."""
+    monitor: MonitorState | UnsetType = UNSET
+    """And this."""

@@ -102,6 +102,10 @@ def infer_kind(model: str) -> str:
     return f"infer~{model}"
 
 
+def feedback_kind(model: str) -> str:
+    return f"feedback~{model}"
+
+
 def answer_kind(model: str) -> str:
     return f"answer~{model}"
 

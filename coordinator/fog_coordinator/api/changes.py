@@ -17,7 +17,7 @@ from fog_common.wire.inputs import Inputs
 from fog_coordinator.api import status
 from fog_coordinator.api.models import check_owner
 from fog_coordinator.core import Core
-from fog_coordinator.lifecycle.pinning import pin, unpinned
+from fog_coordinator.lifecycle.pinning import inherited_inputs, pin, unpinned
 from fog_coordinator.models.projects import check_files
 from fog_coordinator.placement import planner
 from fog_coordinator.serving.lifecycle import check_service
@@ -67,6 +67,7 @@ def submit(core: Core, now: float, user: str, id: str, question: SubmitJob) -> S
         order=0,
     )
     job.heed(file, method)
+    job.inputs = inherited_inputs(file, core.models)
     if method.gives_exports and job.pinned is not None and (version := core.models.get(*job.pinned)) is not None:
         check_owner(core, user, version.ref, version.user)
         if version.card is not None and version.card.inputs is not None and any(words_of(inputs := version.card.inputs)):

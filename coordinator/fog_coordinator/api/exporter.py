@@ -39,6 +39,7 @@ from fog_common.telemetry.requests import add_requests
 from fog_common.wire.api.states import ENDED, JOB_STATES, NODE_STATES
 from fog_common.wire.clocks import AGREE_S
 from fog_common.wire.messages import TaskState, WorkerState
+from fog_common.wire.monitoring import MonitorState
 from fog_coordinator.accounts.privacy import job_privacy
 from fog_coordinator.api import plans, status
 from fog_coordinator.api.headline import headline, last_number
@@ -73,6 +74,15 @@ def add_serving(samples: Samples, entry: Entry, registry: Registry, fresh: set[s
     add("fog_serving_answering_nodes", len(answering))
     for node, version in answering.items():
         add("fog_serving_version", version, node, serving.model)
+        monitor = ((state := states[node]) and state.monitor) or MonitorState()
+        if monitor.drift and monitor.drift.state != "learning":
+            add("fog_serving_drift_ratio", monitor.drift.distance, node)
+            add("fog_serving_drifting", monitor.drift.state == "drifting", node)
+        if capture := monitor.capture:
+            add("fog_serving_captured_rows", capture.rows, node)
+            add("fog_serving_labelled_rows", capture.labelled, node)
+            if capture.accuracy is not None:
+                add("fog_serving_accuracy_ratio", capture.accuracy, node)
     for labels, joules in _request_joules(entry).items():
         add("fog_serving_request_joules", joules, *labels)
     if (rollout := serving.rollout) is not None:

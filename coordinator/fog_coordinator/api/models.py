@@ -38,6 +38,7 @@ def listed(core: Core, now: float, name: str) -> ModelList:
             tags=version.tags,
             exports=tuple(version.exports),
             uses=uses.get(version.ref, ()),
+            parent=version.parent,
         )
         for version in sorted(versions, key=lambda version: (version.name, -version.number))
     )

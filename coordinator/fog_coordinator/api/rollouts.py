@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
+from typing import Any
 
-from msgspec.structs import asdict, replace
+import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError, Refused
@@ -12,9 +15,9 @@ from fog_common.wire.api.rollouts import RolloutPolicy, RolloutStatus
 from fog_common.wire.api.states import ENDED, RUNNING
 from fog_common.wire.api.verbs import ReadRollout, StartRollout, SteerRollout
 from fog_coordinator.core import Core
-from fog_coordinator.serving.candidate import checked_candidate
+from fog_coordinator.serving.candidate import check_label_gate, checked_candidate
 from fog_coordinator.serving.director import node_report
-from fog_coordinator.serving.gates import gate_results
+from fog_coordinator.serving.gates import gate_results, label_results
 from fog_coordinator.serving.rollout import FORWARD, Rollout
 from fog_coordinator.serving.state import Serving
 from fog_coordinator.serving.wording import further_back, rollout_advice, rollout_line
@@ -77,8 +80,11 @@ def _start(core: Core, now: float, user: str, id: str, job: Job, question: Start
     if last is not None and not last.settled:
         if last.new != version.number or last.phase not in FORWARD:
             raise Refused(f"{rollout_line(serving.model, last)}; wait for its end, or `fogctl rollout {serving.model} --abort`")
-        if (policy := _policy({**asdict(last.policy), **question.policy})) != last.policy:
+        if (policy := _policy({**msgspec.to_builtins(last.policy), **question.policy})) != last.policy:
+            if policy.labels:
+                check_label_gate(serving)
             with core.director.changing(now, job, f"{user} changes the gates of {version.ref}"):
+                last.attempt += bool(policy.labels) != bool(last.policy.labels)  # the canaries are told
                 last.policy = policy
                 if not policy.canary:
                     last.promote()
@@ -94,8 +100,10 @@ def _start(core: Core, now: float, user: str, id: str, job: Job, question: Start
             last.retry(policy.load_timeout_s)
 
 
-def _policy(keys: dict[str, float | bool]) -> RolloutPolicy:
+def _policy(keys: dict[str, Any]) -> RolloutPolicy:
     policy = config.convert(keys, RolloutPolicy)
+    if policy.labels and policy.breaking:
+        raise ConfigError("--breaking: labels cannot compare versions with different inputs or outputs; leave --gate out")
     if policy.breaking and policy.canary:
         raise ConfigError("--breaking: a canary cannot compare versions with different inputs or outputs; leave --canary out")
     return policy
@@ -114,7 +122,7 @@ def _steer(core: Core, now: float, user: str, job: Job, action: str) -> None:
     if action == "rollback" and rollout.phase == "rolled_back" and rollout.previous and not rollout.not_rolled_back:
         raise Refused(f"{model}:{rollout.new} was rolled back already; {further_back(model, rollout)}")
     if action == "promote" and rollout.phase in ("exporting", "canary"):
-        with core.director.changing(now, job, f"{user} promotes {model}:{rollout.new} without the gates"):
+        with core.director.changing(now, job, f"{user} promotes {model}:{rollout.new}{'' if rollout.passed else ' without the gates'}"):
             rollout.promote()
     elif action != "promote" and not gone_back:
         with core.director.changing(now, job):
@@ -152,7 +160,8 @@ def _status(core: Core, now: float, job: Job, unchanged: bool = False) -> Rollou
         policy=rollout.policy,
         canaries=tuple(sorted(rollout.trials)) if rollout.phase == "canary" else (),
         counts=rollout.counts,
-        gates=gate_results(rollout.policy, rollout.counts),
+        gates=label_results(gate, rollout.labels) if (gate := rollout.policy.labels) else gate_results(rollout.policy, rollout.counts),
+        labels=rollout.labels if gate else UNSET,
         stalled=halted or rollout.stalled,
         not_rolled_back=tuple(rollout.not_rolled_back),
     )

@@ -73,6 +73,8 @@ def serving_line(job: Job, shown: ServingShown) -> str:
     others = [
         f"{count} node{'s' * (count > 1)} {state}" for state, count in Counter(server.state for server in shown.nodes if not server.version).items()
     ]
+    if drifting := [server.node for server in shown.nodes if server.drift and server.drift.state == "drifting"]:
+        others.append(f"drift on {listed(drifting, 4)}")
     if job.serving is not None and (rollout := job.serving.rollout) is not None and not rollout.settled:
         others.append(rollout_line(shown.model, rollout))
     return "; ".join([*(versions[:4] or [f"no node answers with {shown.model}:{shown.version}"]), *others, requests])
@@ -118,6 +120,7 @@ def _member(job: Job, node: Node) -> ServerShown:
     if report is not None and report.answering:
         if job.serving is not None and (memory := job.serving.memory.get(node.node)) and memory.max_batch:
             notes.append(f"its batches are limited to {memory.max_batch} instead of {job.max_batch}, to fit its memory")
+        drift, capture = (report.monitor.drift, report.monitor.capture) if report.monitor else (None, None)
         url, note = report.url if _URL.fullmatch(report.url) else "", "; ".join(filter(None, [*notes, report.why_no_url]))
         return ServerShown(
             node=node.node,
@@ -126,6 +129,8 @@ def _member(job: Job, node: Node) -> ServerShown:
             url=url,
             note=printable(note, LONGEST),
             cut=_cut(job, node, report),
+            drift=drift and replace(drift, feature=printable(drift.feature, 100)),
+            capture=capture and replace(capture, problem=printable(capture.problem, LONGEST)),
             provider=provider,
             provider_note=why,
         )

@@ -39,6 +39,7 @@ from fog_common.wire.api.verbs import (
     ReadDataStats,
     ReadJob,
     ReadLog,
+    ReadLoops,
     ReadModel,
     ReadNode,
     ReadPush,
@@ -55,9 +56,11 @@ from fog_common.wire.api.verbs import (
     RevokeDevices,
     RevokeNode,
     SetNode,
+    StartLoop,
     StartRollout,
     SteerRollout,
     StopJob,
+    StopLoop,
     SubmitJob,
     TagModel,
 )
@@ -66,6 +69,7 @@ from fog_common.wire.serving import StoredFile
 from fog_coordinator.api import changes, devices, models, plans, revoked, status, topology
 from fog_coordinator.api.headline import best_round
 from fog_coordinator.api.logs import job_log, worker_log
+from fog_coordinator.api.loops import read_loops, start_loop, stop_loop
 from fog_coordinator.api.nodes import clock_lead_s, node_details, node_summary, node_troubles, tasks_on
 from fog_coordinator.api.overview import overview
 from fog_coordinator.api.rollouts import read_rollout, start_rollout, steer_rollout
@@ -173,7 +177,7 @@ def _subject(request: Request) -> str:
     if isinstance(said.get("nodes"), list | tuple) and not subject:
         subject = ",".join(map(str, said.pop("nodes")))
     if isinstance(spec := request.arguments.get("spec"), dict):
-        subject = spec.get("name", "")
+        subject = spec.get("name", subject)
     return " ".join(
         [str(subject), *(f"{name}={','.join(map(str, value)) if isinstance(value, list | tuple) else value}" for name, value in said.items())]
     )
@@ -280,6 +284,12 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
             body = start_rollout(core, now, user, id, question)
         case SteerRollout():
             body = steer_rollout(core, now, user, id, question)
+        case StartLoop():
+            body = start_loop(core, now, user, question)
+        case ReadLoops():
+            body = read_loops(core, now, question.model)
+        case StopLoop():
+            body = stop_loop(core, now, user, question.model)
         case ReadTree():
             body = _tree(core, now, question)
         case _:

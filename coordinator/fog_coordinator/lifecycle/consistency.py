@@ -140,7 +140,7 @@ def _unequal_examples(job: Job, registry: Registry) -> str:
         if why := _unequal_forms(name or _data(job).name, examples):
             return why
     try:
-        if sets:
+        if sets and "retrain" not in job.spec:
             _inputs(job, sets)
     except ConfigError as error:
         return str(error)

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.models import ModelVersion
+from fog_common.wire.inputs import Inputs
 from fog_common.wire.modules import ShippedModule, pinned_module
 from fog_common.wire.projects import job_projects
 from fog_common.wire.serving import StoredFile
@@ -26,6 +27,8 @@ from fog_learning.models import model_name
 
 def pin(file: JobFile, method: Method, models: ModelRegistry) -> tuple[JobFile, tuple[StoredFile, ...]]:
     """(the job with the number of its model's version, the files that its workers need to start). ConfigError for an unknown model or version."""
+    file = _pin_parent(file, models)
+    parent = [file.retrain.source] if file.retrain and file.retrain.source else []
     module = _module(file, method, models)
     file, files = _pin_version(file, method, models)
     others = {name: _named(group.model, models) for name, group in (file.models or {}).items()}
@@ -35,7 +38,27 @@ def pin(file: JobFile, method: Method, models: ModelRegistry) -> tuple[JobFile, 
     if file.strategy is not UNSET:
         file = replace(file, strategy=replace(file.strategy, roles=(method.root,) if file.strategy.shipped else ()))
     projects = (stored for each in job_projects(job_spec(file)).values() for stored in each.files)
-    return file, tuple(dict.fromkeys((*files, *code, *pinned_base(file.model).values(), *projects)))
+    return file, tuple(dict.fromkeys((*files, *parent, *code, *pinned_base(file.model).values(), *projects)))
+
+
+def _pin_parent(file: JobFile, models: ModelRegistry) -> JobFile:
+    if not file.retrain:
+        return file
+    version = _weights("retrain.model", file.retrain.model, models)
+    if (card := version.card) is None or card.inputs is None:
+        raise ConfigError(f"retrain.model: {version.ref} does not describe its inputs; only the result of a job can be retrained")
+    was, now = ("a Learner" if each.learner else model_name(each.model).partition(":")[0] for each in (card, file))
+    if was != now:
+        raise ConfigError(f"model: {version.ref} is {was}, and this job trains {now}; copy the section from the job that has made it")
+    outputs = {"classes": card.outputs} if card.outputs else {}
+    model = file.model if file.learner else {**outputs, **file.model, "weights": version.ref}
+    return replace(file, model=model, retrain=replace(file.retrain, model=version.ref, source=version.source))
+
+
+def inherited_inputs(file: JobFile, models: ModelRegistry) -> Inputs | None:
+    """Those of the version that a pinned job retrains. Its weights fit no other scale or vocabulary."""
+    card = models.resolve(file.retrain.model).card if file.retrain and not file.learner else None
+    return None if card is None or card.inputs is None else replace(card.inputs, frozen=UNSET)
 
 
 def _pin_base(model: dict[str, Any], models: ModelRegistry) -> dict[str, Any]:
@@ -113,6 +136,9 @@ def _pin_version(file: JobFile, method: Method, models: ModelRegistry) -> tuple[
 def unpinned(spec: dict[str, Any]) -> dict[str, Any]:
     """What a job file and the same job after `pin` have in common."""
     spec = with_local_weights(spec)
+    if retrain := spec.get("retrain"):
+        spec["retrain"] = {**retrain, "model": retrain["model"].partition(":")[0], "source": None}
+        spec["model"] = {key: value for key, value in spec["model"].items() if key not in ("weights", "classes")}
     if learner := spec.get("learner"):
         named = learner.get("weights", [])
         spec["learner"] = {**learner, "weights": [named] if isinstance(named, str) else list(named), "weight_files": {}, "roles": ()}

@@ -12,6 +12,7 @@ from fog_common.ids import COORDINATOR
 from fog_common.wire.api.models import ModelVersion, files_of
 from fog_common.wire.api.verbs import PushModel, RemoveModel
 from fog_common.wire.serving import Export, StoredFile
+from fog_common.wire.text import printable
 from fog_coordinator.files.holdings import Holdings
 from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.models.card import card
@@ -148,8 +149,9 @@ class Registrar:
 
 
 def _version_of(entry: Entry, source: StoredFile) -> ModelVersion:
-    job = entry.job
+    job, retrain = entry.job, entry.file.retrain
     numbers, reads_data = without_parts(job.numbers), entry.method.reads_data and entry.file.learner is UNSET
+    reads_data &= not retrain or retrain.old_rows > 0
     headline = {figure.name: numbers[figure.name] for figure in entry.method.headline_of(entry.file) if figure.name in numbers}
     return ModelVersion(
         name=job.name,
@@ -163,4 +165,6 @@ def _version_of(entry: Entry, source: StoredFile) -> ModelVersion:
         rounds=entry.history.newest,
         metrics=headline | numbers,
         card=card(entry),
+        parent=retrain.model if retrain else UNSET,
+        reason=printable(retrain.reason, 500) if retrain else UNSET,
     )

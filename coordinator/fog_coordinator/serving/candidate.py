@@ -13,17 +13,20 @@ from fog_common.wire.serving import ServedColumn, Signature, TensorSpec
 from fog_common.wire.text import listed, printable
 from fog_coordinator.models.registry import ModelRegistry
 from fog_coordinator.placement.eligible import is_there, unfit_for
-from fog_coordinator.serving.state import ServedVersion
+from fog_coordinator.serving.state import ServedVersion, Serving
 from fog_coordinator.serving.versions import served_version
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.troubles import merged
+from fog_learning.serving.inference.checks import why_no_labels
 
 
 def checked_candidate(job: Job, version: ModelVersion, policy: RolloutPolicy, models: ModelRegistry, registry: Registry) -> ServedVersion | None:
     """The version in the job's precision; None while its export is pending. Refused if it has none, would break clients, or does not fit a node."""
     assert job.serving is not None
     active = job.serving.active
+    if policy.labels:
+        check_label_gate(job.serving)
     if (served := served_version(models, version, active.export.precision, job.serving.cutting)) is None:
         return None
     if not policy.breaking and (changes := "; ".join(_changes(active.export.signature, served.export.signature))):
@@ -40,6 +43,14 @@ def checked_candidate(job: Job, version: ModelVersion, policy: RolloutPolicy, mo
     if unfit := merged((node.node, reason.text) for node in nodes if (reason := unfit_for(node, served, job)) is not None):
         raise Refused(f"{version.ref} cannot run on {'; '.join(unfit[:3])}; `fogctl node drain NODE` leaves a node out")
     return served
+
+
+def check_label_gate(serving: Serving) -> None:
+    """Refused if the job's nodes cannot compare two versions on labels."""
+    if why := why_no_labels(serving.active.export.signature):
+        raise Refused(f"{serving.model}: {why}")
+    if serving.cutting is not None:
+        raise Refused(f"the gate on labels needs the whole model on each node; serve {serving.model} without a cut and without exits")
 
 
 def _changes(old: Signature, new: Signature) -> Iterator[str]:

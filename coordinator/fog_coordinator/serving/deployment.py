@@ -36,7 +36,8 @@ def _of_entry(serving: Serving, node: str, task: str) -> Deployment:
     standby = None if told.standby is None else serving.release(told.standby, node)
     stable = serving.active.release(node) if told.active != serving.active.version and not told.falls_back else None
     active = serving.release(told.active, node)
-    return Deployment(serving.model, active, standby, told.falls_back, told.shadow, serving.rollout.attempt, stable, task)
+    deployment = Deployment(serving.model, active, standby, told.falls_back, told.shadow, serving.rollout.attempt, stable, task)
+    return replace(deployment, shadow=False, compares=True) if told.shadow and serving.rollout.policy.labels else deployment
 
 
 def _of_segment(serving: Serving, cutting: Cutting, task: str) -> Deployment:

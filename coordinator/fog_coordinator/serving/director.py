@@ -83,7 +83,7 @@ class Director:
     def changing(self, now: float, job: Job, line: str = "") -> Iterator[Rollout]:
         """The job's rollout; what the block changes is journalled, logged and told. line: for the log, if a person has asked."""
         (serving, rollout), fleet_state = _of(job), self._fleet_state
-        stage, stable = (rollout.phase, rollout.attempt), rollout.stable
+        stage, stable = (rollout.phase, rollout.attempt, rollout.passed), rollout.stable
         trials, behind = set(rollout.trials), {node: trial.why for node, trial in rollout.behind.items()}
         yield rollout
         lines = [line] if line else []
@@ -98,7 +98,7 @@ class Director:
         serving.follow()
         if rollout.stable != stable:  # every node's table gets the new view, by which an older journal is found out
             fleet_state.desk.forget_tables(job)
-        if (rollout.phase, rollout.attempt) != stage:
+        if (rollout.phase, rollout.attempt, rollout.passed) != stage:
             fleet_state.raise_view(now, job, rollout_line(serving.model, rollout))
         elif lines or moved:
             fleet_state.write(job)

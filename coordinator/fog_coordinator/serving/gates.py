@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Iterable, Sequence
 from typing import Final
 
-from fog_common.wire.api.rollouts import GateResult, RolloutPolicy
+import msgspec
+
+from fog_common.wire.api.rollouts import GateResult, LabelGate, RolloutPolicy
+from fog_common.wire.monitoring import MOST_COMPARED, LabelCounts
 from fog_common.wire.serving import ShadowCounts
 from fog_common.wire.types import LARGEST
 
@@ -71,6 +75,34 @@ def failed_gates(policy: RolloutPolicy, counts: ShadowCounts) -> list[GateResult
     failed = [each for each in gate_results(policy, counts) if not each.passed]
     jitter = [each.gate for each in failed] == ["p95"] and counts.standby_p95_s - counts.active_p95_s < JITTER_S
     return None if jitter and counts.requests < SECOND_LOOK * policy.min_requests else failed
+
+
+def sign_test(wins: int, losses: int) -> float:
+    """Return the probability of at least so many wins if each is the toss of a coin (the exact, one-sided McNemar test)."""
+    tosses = wins + losses
+    whole = math.lgamma(tosses + 1) - tosses * math.log(2)
+    return min(1.0, sum(math.exp(whole - math.lgamma(heads + 1) - math.lgamma(tosses - heads + 1)) for heads in range(wins, tosses + 1)))
+
+
+def pooled_labels(canaries: Iterable[LabelCounts]) -> LabelCounts:
+    """The sums of those counts that are possible."""
+    possible = (each for each in canaries if each.both + each.only_old + each.only_new <= each.rows <= MOST_COMPARED - each.pending)
+    return LabelCounts(*map(sum, zip(*map(msgspec.structs.astuple, possible), strict=True)))
+
+
+def label_results(gate: LabelGate, counts: LabelCounts) -> tuple[GateResult, ...]:
+    p = sign_test(counts.only_new, counts.only_old)
+    return (
+        GateResult("labels", counts.rows >= gate.min_labels, str(counts.rows), f"at least {gate.min_labels}"),
+        GateResult(
+            "sign test", p <= gate.significance, f"{counts.only_new} better, {counts.only_old} worse: p = {p:.2g}", f"at most {gate.significance:g}"
+        ),
+    )
+
+
+def accuracies(counts: LabelCounts) -> str:
+    old, new = ((counts.both + only) / max(1, counts.rows) for only in (counts.only_old, counts.only_new))
+    return f"accuracy {new:.3f} against {old:.3f} on {counts.rows} held-out labels"
 
 
 def _percent(ratio: float) -> str:

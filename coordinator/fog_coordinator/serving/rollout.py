@@ -29,11 +29,12 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from fog_common.ids import Id
-from fog_common.wire.api.rollouts import SETTLED, RolloutPhase, RolloutPolicy
+from fog_common.wire.api.rollouts import SETTLED, LabelGate, RolloutPhase, RolloutPolicy
+from fog_common.wire.monitoring import LabelCounts
 from fog_common.wire.serving import ServingState, ShadowCounts
 from fog_common.wire.text import printable
 from fog_common.wire.types import MANY, Amount, Finite, Text, Whole, Word
-from fog_coordinator.serving.gates import failed_gates, is_possible, pooled
+from fog_coordinator.serving.gates import accuracies, failed_gates, is_possible, label_results, pooled, pooled_labels
 
 CRASHES: Final = 2
 """Ends of a node's worker that count against a version; one may have any cause."""
@@ -124,6 +125,9 @@ class Rollout(Struct):
     """The version that `old` has replaced, until this rollout is done; 0: none."""
     adopted: bool = False
     """It only stands for what stuck nodes have shown to a coordinator without its journal."""
+    labels: LabelCounts = LabelCounts()
+    passed: bool = False
+    """The gate on labels is passed."""
 
     @property
     def stable(self) -> int:
@@ -136,7 +140,11 @@ class Rollout(Struct):
 
     @property
     def stalled(self) -> bool:
-        return self.quiet_s >= 2 * IDLE_S
+        return self.quiet_s >= 2 * IDLE_S or self.awaits_promotion
+
+    @property
+    def awaits_promotion(self) -> bool:
+        return self.passed and self.phase == "canary"
 
     @property
     def way_back(self) -> int:
@@ -338,18 +346,42 @@ class Rollout(Struct):
         spare, lost = [node for node in self._spare(reports) if not self._is_stuck_with_new(node)], set(self._lost(reports))
         busy = sum(reports[node].recent > 0 for node in spare)
         for node, trial in list(self.trials.items()):
-            idle = self._complies(node, reports[node]) and not self._shadowed(reports[node], age_s).requests
+            idle = not self.policy.labels and self._complies(node, reports[node]) and not self._shadowed(reports[node], age_s).requests
             trial.idle_s = trial.idle_s + elapsed_s if idle and not self._is_comparing(reports[node]) else 0.0
             if trial.away_s >= LOST_S or (trial.idle_s >= IDLE_S and busy > 0):
                 del self.trials[node]
                 busy -= 1
                 if vacant := node if node in lost else trial.replaces:
                     self.lost.append(vacant)
-        wanted = max(1, ceil(round(self.policy.canary * sum(report.there for report in reports.values()), 6)))
-        for node in spare[: max(0, wanted - len(self.trials))]:
+        for node in spare[: max(0, self._wanted(reports) - len(self.trials))]:
             self.trials[node] = self._trial(node, self.lost.pop() if self.lost else None)
 
+    def _judge_labels(self, gate: LabelGate, reports: Mapping[str, NodeReport]) -> None:
+        """One test decides, once all canaries have answered all their rows. Testing again with each new label would pass a version by chance."""
+        if not self.passed:
+            states = [self._state(reports[node]) for node in self.trials]
+            told = [None if state is None else state.monitor.compared if state.monitor else LabelCounts() for state in states]
+            if (counts := pooled_labels(filter(None, told))).rows != self.labels.rows:
+                self.quiet_s = 0.0
+            self.labels = counts
+            unfinished = None in told or counts.pending or len(told) < self._wanted(reports)
+            if counts.rows < gate.min_labels or (unfinished and self.quiet_s < IDLE_S):
+                return
+            test = label_results(gate, counts)[-1]
+            self.passed = test.passed
+            if not test.passed:
+                self.go_back(f"it is not clearly better: {accuracies(counts)} ({test.measured}, needed {test.needed})")
+        if self.passed and gate.promote == "auto":
+            self._enter("loading")
+
+    def _wanted(self, reports: Mapping[str, NodeReport]) -> int:
+        """The number of canaries."""
+        return max(1, ceil(round(self.policy.canary * sum(report.there for report in reports.values()), 6)))
+
     def _judge(self, age_s: float, reports: Mapping[str, NodeReport]) -> None:
+        if self.policy.labels:
+            self._judge_labels(self.policy.labels, reports)
+            return
         counts = pooled([self._shadowed(reports[node], age_s) for node in self.trials])
         if counts != self.counts:
             self.counts, self.quiet_s = counts, 0.0

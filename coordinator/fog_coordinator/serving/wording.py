@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from fog_common.wire.serving import Export
 from fog_common.wire.split import SegmentChain
 from fog_common.wire.text import listed
-from fog_coordinator.serving.gates import SECOND_LOOK, failed_gates
+from fog_coordinator.serving.gates import SECOND_LOOK, accuracies, failed_gates
 from fog_coordinator.serving.rollout import Rollout
 from fog_coordinator.state.jobs import Job
 
@@ -20,13 +20,15 @@ def rollout_line(model: str, rollout: Rollout, awaited: Sequence[str] = ()) -> s
     nodes = listed(sorted(rollout.trials), 3)
     if not nodes and rollout.phase in ("canary", "loading", "switching"):
         return f"{new} waits for a node that serves"
+    if rollout.awaits_promotion:
+        return f"{new} is better than {old}, and waits to be promoted: {accuracies(rollout.labels)}"
     stuck = f", except on {listed(failed, 3)}" if (failed := rollout.not_rolled_back) else ""
     line = {
         "exporting": f"{new} is being exported",
         "canary": f"{new} {'stays' if rollout.stalled else 'is'} a canary on {nodes}: {_progress(rollout)}",
         "loading": f"{new} is being loaded beside {old} on {nodes}",
         "switching": f"{new} takes over on {nodes}",
-        "done": f"{new} has replaced {old}",
+        "done": f"{new} has replaced {old}" + (f": {accuracies(rollout.labels)}" if rollout.passed else ""),
         "rolling_back": f"{new} is being rolled back: {rollout.why}",
         "rolled_back": f"{new} was rolled back to {old}{stuck}: {rollout.why}",
     }[rollout.phase]
@@ -37,8 +39,11 @@ def rollout_advice(model: str, rollout: Rollout) -> str:
     """'' if there is nothing to do."""
     if rollout.stalled and not rollout.trials:
         return f"if no worker can run {model}:{rollout.old}, stop the job and run `fogctl serve {model}:{rollout.new}`"
+    if rollout.awaits_promotion:
+        return f"`fogctl rollout {model} --promote` lets it answer, `--abort` drops it"
     if rollout.phase == "canary":
-        return f"it continues automatically as requests arrive; `fogctl rollout {model} --promote` skips the gates, `--abort` goes back"
+        needed = "labels" if rollout.policy.labels else "requests"
+        return f"it continues automatically as {needed} arrive; `fogctl rollout {model} --promote` skips the gates, `--abort` goes back"
     if rollout.phase == "rolled_back" and (gates := [each.gate for each in failed_gates(rollout.policy, rollout.counts) or ()]):
         lead = "a better model also disagrees with the old one; if this one is better" if gates == ["agreement"] else "if that is acceptable"
         return f"{lead}, repeat `fogctl rollout {model}:{rollout.new}` with {' and '.join(_OPTIONS[gate] for gate in gates)}"
@@ -54,6 +59,8 @@ def further_back(model: str, rollout: Rollout) -> str:
 
 
 def _progress(rollout: Rollout) -> str:
+    if gate := rollout.policy.labels:
+        return f"{'only ' * rollout.stalled}{rollout.labels.rows} held-out labels are compared, and the gate needs {gate.min_labels}"
     counts, needed = rollout.counts, rollout.policy.min_requests
     if counts.requests >= needed and failed_gates(rollout.policy, counts) is None:
         text = f"{counts.requests} of up to {SECOND_LOOK * needed} shadowed requests, as its p95 is too high so far"

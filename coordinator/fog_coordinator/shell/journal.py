@@ -48,6 +48,7 @@ LOG = _table("log", _text("job"), _integer("number"))
 COUNTS = _table("counts", _text("job"))
 USAGE = _table("usage", _text("job"), _integer("page"))
 RECORDS = _table("records", _text("node"))
+LOOPS = _table("loops", _text("model"))
 LABELS = _table("labels", _text("node"))
 STANDINGS = _table("standings", _text("name"))
 TICKETS = _table("tickets", _text("node"))
@@ -56,7 +57,8 @@ AUDIT = _table("audit", _integer("number"))
 VERSIONS = _table(VERSION_ROWS, _text("model"), _integer("number"))
 CHECKS = _table("checks", _integer("number"))
 TABLES: Final = {
-    table.name: table for table in (NODES, JOBS, ROUNDS, LOG, COUNTS, USAGE, RECORDS, LABELS, STANDINGS, TICKETS, KEYS, AUDIT, VERSIONS, CHECKS)
+    table.name: table
+    for table in (NODES, JOBS, ROUNDS, LOG, COUNTS, USAGE, RECORDS, LABELS, STANDINGS, TICKETS, KEYS, AUDIT, VERSIONS, CHECKS, LOOPS)
 }
 _META = sql.Table("meta", _metadata, _text("name"), sql.Column("value", sql.String(128), nullable=False))
 _BALLAST = _table("ballast", _integer("number"))
@@ -308,7 +310,7 @@ def _load(connection: Connection) -> Tables:
     tables: Tables = {}
     present = sql.inspect(connection).get_table_names()  # on a full disk, an older journal has not got the newer tables
     for name, table in TABLES.items():
-        rows = connection.execute(sql.select(table)) if name != LABELS.name or name in present else ()
+        rows = connection.execute(sql.select(table)) if name not in (LABELS.name, LOOPS.name) or name in present else ()
         tables[name] = sorted((tuple(row[:-1]), bytes(row[-1])) for row in rows)  # a server would sort by its locale
     return tables
 

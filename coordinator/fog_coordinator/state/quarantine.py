@@ -12,6 +12,7 @@ from fog_coordinator.state.counts import decode_tally
 from fog_coordinator.state.effects import CheckModel, Tables
 from fog_coordinator.state.history import decode_line, decode_round
 from fog_coordinator.state.jobs import decode_job
+from fog_coordinator.state.loops import decode_loop
 from fog_coordinator.state.nodes import decode_node
 from fog_coordinator.state.records import decode_labels, decode_record
 from fog_coordinator.state.revocations import decode_name
@@ -27,6 +28,7 @@ READERS: Final[Mapping[str, Callable[[bytes], Any]]] = {
     "usage": decode_usage,
     "records": decode_record,
     "labels": decode_labels,
+    "loops": decode_loop,
     "standings": decode_name,
     "tickets": decode_ticket,
     "audit": decode_entry,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
+from collections.abc import Iterator
 from math import prod
 from typing import Final
 from urllib.parse import urlsplit
@@ -29,12 +30,35 @@ def server_lines(serving: ServingShown, indent: str = "") -> list[str]:
     ]
     table = listing(("node", "state", "version", "URL", "requests", "errors"), rows, ("errors",), indent) if rows else []
     more = [f"and {serving.nodes_hidden} more nodes"] if serving.nodes_hidden else []
-    return [*table, *(indent + line for line in (*more, *provider_lines(serving), *cut_lines(serving), *server_notes(serving)))]
+    return [
+        *table,
+        *(indent + line for line in (*more, *provider_lines(serving), *cut_lines(serving), *monitor_lines(serving), *server_notes(serving))),
+    ]
 
 
 def _counts(server: ServerShown) -> tuple[str, str]:
     """A helper takes no requests: 0 would say that it has no work."""
     return ("-", "-") if server.state == "helping" else (str(server.requests), str(server.errors))
+
+
+def monitor_lines(serving: ServingShown) -> list[str]:
+    """Drift and labels, of the nodes that have any to tell."""
+    return by_text((server.node, text) for server in serving.nodes if (text := "; ".join(_monitored(server))))
+
+
+def _monitored(server: ServerShown) -> Iterator[str]:
+    if (drift := server.drift) and drift.windows:
+        yield {
+            "learning": f"learns its reference for drift, {drift.windows} window(s) so far",
+            "steady": "no drift",
+            "drifting": f"drift of {drift.distance:.2f} in {drift.feature}, so label some examples",
+        }[drift.state]
+    if capture := server.capture:
+        yield f"{capture.rows} captured, {capture.labelled} labelled"
+        if capture.accuracy is not None:
+            yield f"accuracy {capture.accuracy:.3f} on {capture.judged}"
+        if capture.problem:
+            yield f"captures nothing: {capture.problem}"
 
 
 def provider_lines(serving: ServingShown) -> list[str]:

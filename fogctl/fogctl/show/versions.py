@@ -53,6 +53,8 @@ def version_lines(details: ModelDetails) -> Iterator[str]:
 def _facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
     yield "created", moment(version.created_at) + (f" by {version.user}" if version.user else "")
     yield "from", f"job {version.job}: {version.method}, after round {version.rounds}" if version.job else "a push"
+    yield "parent", version.parent or ""
+    yield "reason", version.reason or ""
     yield "file", f"{version.format}, {size(version.source.size_bytes)}"
     yield "digest", version.source.digest
     if version.module is not None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, cast
 import typer
 
 from fog_common.errors import ConfigError, JobFailed, TimedOut
-from fog_common.wire.api.rollouts import SETTLED, RolloutPolicy, RolloutStatus
+from fog_common.wire.api.rollouts import SETTLED, LabelGate, RolloutPolicy, RolloutStatus
 from fog_common.wire.api.verbs import ReadRollout, StartRollout, SteerRollout
 from fog_common.wire.serving import Precision
 from fogctl.completion import job_names
@@ -64,6 +64,18 @@ def rollout(
     at_most: Annotated[
         float | None, typer.Option(min=0.0, metavar="SECONDS", help="Stop waiting after this long (default: wait as long as requests arrive).")
     ] = None,
+    gate: Annotated[
+        str,
+        typer.Option(
+            metavar="agreement|labels",
+            help="With labels, both versions answer the labelled, held-out examples of all nodes, and a sign test decides.",
+            rich_help_panel="Canary and gates",
+        ),
+    ] = "agreement",
+    min_labels: Annotated[
+        int | None, _gate("N", "With --gate labels, held-out labels needed before it decides", LabelGate().min_labels, min=5)
+    ] = None,
+    significance: Annotated[str | None, _gate("N%", "With --gate labels, the level of the sign test", LabelGate().significance)] = None,
 ) -> None:
     """Replace a served version, first on canary nodes and then on all, or roll back."""
     from fog_common import config
@@ -79,7 +91,7 @@ def rollout(
         "load_timeout_s": load_timeout,
         "breaking": breaking or None,
     }
-    policy = {key: value for key, value in options.items() if value is not None}
+    policy = _with_gate(gate, _given(options), _given({"min_labels": min_labels, "significance": _ratio("--significance", significance)}))
     config.convert(policy, RolloutPolicy)
     name, starts, _ = model.partition(":")
     if (changes := bool(starts) + promote + abort + rollback) > 1:
@@ -99,6 +111,18 @@ def rollout(
             if status.phase == "rolled_back" and (status.not_rolled_back or not (abort or rollback)):
                 raise JobFailed(_sentence(status))
     session.out.result(status, _lines(status))
+
+
+def _given(options: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in options.items() if value is not None}
+
+
+def _with_gate(gate: str, policy: dict[str, Any], labels: dict[str, Any]) -> dict[str, Any]:
+    if gate not in ("agreement", "labels"):
+        raise ConfigError(f"--gate: expected agreement or labels, got {gate!r}")
+    if idle := sorted(labels if gate == "agreement" else policy.keys() - {"canary", "load_timeout_s"}):
+        raise ConfigError(f"--{idle[0].replace('_', '-')} does not go with --gate {gate}; leave it out, or choose the other gate")
+    return policy if gate == "agreement" else {"canary": 1.0, **policy, "labels": {**labels, "promote": "auto"}}
 
 
 def _ratio(option: str, text: str | None) -> float | None:

@@ -22,6 +22,7 @@ from fog_learning.core.job_checks.learner import check_learner, check_strategy, 
 from fog_learning.core.job_checks.metrics import check_metrics
 from fog_learning.core.job_checks.pretrained import check_pretrained, with_source_folder
 from fog_learning.core.job_checks.privacy import check_privacy
+from fog_learning.core.job_checks.retrain import check_retrain
 from fog_learning.core.job_checks.startable import check_startable
 from fog_learning.core.method import Method
 from fog_learning.core.registry import METHODS, method_of, resolve_method
@@ -73,6 +74,8 @@ def _checked(document: config.Document) -> JobFile:
     try:
         job = with_images(with_windows(_with_slots(document.to(JobFile))))
         _check_features(job)
+        if job.retrain is not UNSET:
+            check_retrain(job, method_of(job))
         if job.privacy.protects:
             check_privacy(job, method_of(job))
         if job.learner is not UNSET:

@@ -85,6 +85,28 @@ def by_index(x: Array) -> Any:
     return x if isinstance(x, LazyRows) or x.nbytes <= LARGE_BYTES else lazy_rows(_InMemory(x), len(x))
 
 
+class _Joined:
+    def __init__(self, first: Array | LazyRows, second: Array | LazyRows) -> None:
+        import numpy as np
+
+        self._first, self._second = (x if isinstance(x, LazyRows) else lazy_rows(_InMemory(x), len(x)) for x in (first, second))
+        self.row_shape, self.dtype, self.augments = first.shape[1:], np.result_type(first.dtype, second.dtype), self._first.reader.augments
+
+    def read(self, rows: Array, seeds: Array | None = None) -> Array:
+        import numpy as np
+
+        result, early = np.empty((len(rows), *self.row_shape), self.dtype), rows < len(self._first)
+        for part, chosen, offset in ((self._first, early, 0), (self._second, ~early, len(self._first))):
+            if chosen.any():
+                result[chosen] = part[rows[chosen] - offset].read(None if seeds is None else seeds[chosen])
+        return result
+
+
+def joined_rows(first: Array | LazyRows, second: Array | LazyRows) -> Any:
+    """The rows of both, one after the other, without a copy."""
+    return lazy_rows(_Joined(first, second), len(first) + len(second))
+
+
 def blocks(x: Array | LazyRows) -> Iterator[Array]:
     """All rows, a few megabytes at a time."""
     import numpy as np

@@ -25,6 +25,7 @@ from fog_learning.job.learner import LearnerSection
 from fog_learning.job.objectives import DEFAULT_OBJECTIVE, OBJECTIVES, Prices
 from fog_learning.job.participation import Participation
 from fog_learning.job.privacy import Privacy as Privacy  # noqa: PLC0414
+from fog_learning.job.retrain import Retrain
 from fog_learning.job.schedule import Kind, Schedule
 from fog_learning.job.strategy import StrategySection
 from fog_learning.job.table_format import TableFormat
@@ -560,6 +561,8 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     model is what `aggregation` gives."""
     checkpoint: Checkpointing | UnsetType = UNSET
     """Fewer checkpoints, to spare SD cards. If the section is left out, every round has one."""
+    retrain: Retrain | UnsetType = UNSET
+    """Go on from a served version, with the examples that the nodes have captured and labelled. `fogctl loop` sets this in each cycle."""
 
     @property
     def checkpoint_every_s(self) -> float:

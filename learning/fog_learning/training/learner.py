@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from fog_common.errors import ConfigError
+from fog_learning.training.captured import CAPTURED, read_captured
 
 Arrays = dict[str, np.ndarray[Any, Any]]
 """Numpy arrays by name."""
@@ -71,6 +72,17 @@ class Context:
                 f"a job on {self.slots} node(s) needs one for each slot from slot-0 on, so add the missing ones or use fewer nodes"
             )
         return place
+
+    def captured(self) -> tuple[np.ndarray[Any, Any], ...]:
+        """Return the labelled examples that this node has captured, in a job of `fogctl loop`. Train on them together with your old ones.
+
+        Returns:
+            One array for each input of the served model, then the numbers of the classes: usually `(x, y)`. It is `()` if there are none.
+        """
+        if self.central or CAPTURED not in self.datasets:
+            return ()
+        inputs, y = read_captured(self.datasets[CAPTURED], widen=True)
+        return (*inputs, y) if len(y) else ()
 
     def weights(self, name: str) -> Path:
         """Find pretrained weights on this node: in `learner.weights`, in the agent's `weights:`, else in $FOGLEARN_DATA/NAME[.safetensors].

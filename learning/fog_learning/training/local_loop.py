@@ -42,6 +42,7 @@ from fog_learning.training.learner import Arrays, Context, Learner, Round
 from fog_learning.training.losses import Measure
 from fog_learning.training.metrics import as_numbers, class_counts
 from fog_learning.training.optimizers import STEPS, update
+from fog_learning.training.pacing import rest_if_asked
 
 Gradients = list[Tensor | None]
 """By the trained parameters of a module; None for one that the loss does not depend on."""
@@ -296,6 +297,7 @@ def check_finite(backend: TensorBackend, weights: Mapping[str, arrays.Array], st
 def seeded(backend: TensorBackend, slot: int, steps: range, source: RowSource | None = None, lane: str = "") -> Iterator[tuple[Tensor, Tensor]]:
     """The slot's batches of these steps, each with the random numbers of its step. source, lane: as of Batches.at."""
     for step, batch in zip(steps, backend.batches.over(slot, steps, prod(backend.models.spec.input_shape), source, lane), strict=True):
+        rest_if_asked()
         backend.models.seed_draws(lane or "module", slot, step)
         yield batch
 

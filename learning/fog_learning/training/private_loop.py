@@ -13,6 +13,7 @@ from fog_learning.privacy.noise import Array, Mechanism
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.dp_sgd import noisy_gradients
 from fog_learning.training.local_loop import Gradients, Slope
+from fog_learning.training.pacing import rest_if_asked
 
 
 def private_slope(backend: TensorBackend, slot: int, mechanism: Mechanism) -> Slope:
@@ -36,6 +37,7 @@ def private_slope(backend: TensorBackend, slot: int, mechanism: Mechanism) -> Sl
 
     def slope(x: Tensor, y: Tensor) -> tuple[Tensor, Gradients]:
         nonlocal seeds
+        rest_if_asked()
         if job.data.image and job.data.image.augment:
             seeds = dice.integers(2**31, size=len(rows))
         return torch.zeros(()), [*next(steps)]

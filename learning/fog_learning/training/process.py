@@ -27,6 +27,7 @@ from fog_learning.models import is_allowed
 from fog_learning.training import pipe
 from fog_learning.training.child import is_own_file
 from fog_learning.training.learner import Arrays
+from fog_learning.training.pacing import is_slowed, rest_if_asked
 
 MOST_LINES: Final = 200
 LONGEST_LINE: Final = 500
@@ -256,9 +257,13 @@ class _Child:
     def wait_for_answer(self, timeout_s: float) -> None:
         """TimeoutError; EOFError if the process has ended, even while one that it has forked holds the socket open."""
         until = time.monotonic() + timeout_s
-        while not _readable(self.socket.fileno(), min(1.0, until - time.monotonic())):
+        while not _readable(self.socket.fileno(), min(0.1 if is_slowed() else 1.0, until - time.monotonic())):
             if self.process.poll() is not None:
                 raise EOFError
+            if is_slowed():
+                os.killpg(self.process.pid, signal.SIGSTOP)
+                until += rest_if_asked()
+                os.killpg(self.process.pid, signal.SIGCONT)
             if time.monotonic() >= until:
                 raise TimeoutError
 

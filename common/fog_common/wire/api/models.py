@@ -73,6 +73,10 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     """Why the last attempt at an export has failed."""
     is_base: bool = False
     """It is plain pretrained weights, which jobs name as `weights`."""
+    parent: str | UnsetType = UNSET
+    """`NAME:N` of the version from which it was retrained."""
+    reason: str | UnsetType = UNSET
+    """Why it was."""
 
     @property
     def ref(self) -> str:
@@ -134,6 +138,7 @@ class ModelRow(Struct, frozen=True, kw_only=True):
     tags: tuple[str, ...]
     exports: tuple[Precision, ...]
     uses: tuple[ModelUse, ...]
+    parent: str | UnsetType = UNSET
 
 
 class ModelList(Struct, frozen=True, kw_only=True):

@@ -4,14 +4,24 @@ from __future__ import annotations
 
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
+from fog_common.wire.monitoring import LabelCounts
 from fog_common.wire.serving import ShadowCounts
 from fog_common.wire.types import Ratio
 
 RolloutPhase = Literal["exporting", "canary", "loading", "switching", "done", "rolling_back", "rolled_back"]
 SETTLED: Final = ("done", "rolled_back")
 """Phases of a rollout that has ended."""
+
+
+class LabelGate(Struct, frozen=True, forbid_unknown_fields=True):
+    min_labels: Annotated[int, Meta(ge=5, le=10**6)] = 50
+    """How many labelled, held-out examples both versions must have answered, on all nodes together, before the gate decides."""
+    significance: Annotated[float, Meta(gt=0, le=0.5)] = 0.01
+    """The level of the one-sided sign test: at most this share of the versions that are no better pass by chance."""
+    promote: Literal["manual", "auto"] = "manual"
+    """With `manual`, a version that has passed waits for `fogctl rollout MODEL --promote`."""
 
 
 class RolloutPolicy(Struct, frozen=True, forbid_unknown_fields=True):
@@ -29,12 +39,14 @@ class RolloutPolicy(Struct, frozen=True, forbid_unknown_fields=True):
     """Time for a node that is online to fetch, load and test a version."""
     breaking: bool = False
     """The new version may have other inputs, outputs or classes."""
+    labels: LabelGate | UnsetType = UNSET
+    """The canaries' labelled rows decide, in place of shadowed requests and their gates."""
 
 
 class GateResult(Struct, frozen=True):
     """One gate, by the requests so far."""
 
-    gate: Literal["requests", "agreement", "p95", "errors"]
+    gate: Literal["requests", "agreement", "p95", "errors", "labels", "sign test"]
     passed: bool
     measured: str
     needed: str
@@ -68,3 +80,5 @@ class RolloutStatus(Struct, frozen=True, kw_only=True):
     """Node that has yet to catch up -> why it cannot; '' if it has not tried yet."""
     not_rolled_back: tuple[str, ...] = ()
     """Nodes that have failed to go back, and stay with `new`."""
+    labels: LabelCounts | UnsetType = UNSET
+    """As `counts`, for the gate on labels."""

@@ -6,6 +6,7 @@ from typing import Literal
 
 from msgspec import Struct
 
+from fog_common.wire.monitoring import CaptureState, DriftState
 from fog_common.wire.serving import EarlyExit, Signature
 
 ServerState = Literal["answering", "helping", "starting", "refused", "failed", "draining", "offline"]
@@ -50,6 +51,9 @@ class ServerShown(Struct, frozen=True, kw_only=True):
     """The execution provider that computes: 'cuda', or 'cuda+cpu' if the blocks differ; '': unknown."""
     provider_note: str = ""
     """Why a preferred provider does not."""
+    drift: DriftState | None = None
+    capture: CaptureState | None = None
+    """Null where the node does not measure, or may not capture."""
 
 
 class ServingShown(Struct, frozen=True, kw_only=True):

@@ -20,6 +20,7 @@ from fog_common.wire.api.fleet import Drained, NodeDetails, NodeList, NodeRemove
 from fog_common.wire.api.inference import InferenceRoute
 from fog_common.wire.api.jobs import JobList, JobLog, JobNow, JobRemoved, JobResult, JobStatus, Submitted
 from fog_common.wire.api.logs import WorkerLog
+from fog_common.wire.api.loops import LoopList, LoopStatus
 from fog_common.wire.api.models import ModelDetails, ModelList, ModelRemoved, ModelTagged, Pushed, VersionTag
 from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.rollouts import RolloutStatus
@@ -243,6 +244,28 @@ class RemoveModel(Question[ModelRemoved], frozen=True):
     model: str
 
 
+class StartLoop(Question[LoopStatus], frozen=True):
+    """For a model that has a loop, it replaces the file from the next cycle on."""
+
+    verb, body, needs = "loop.start", LoopStatus, "submit"
+    model: str
+    spec: dict[str, Any]
+    """The other keys of the loop file, as builtins."""
+
+
+class ReadLoops(Question[LoopList], frozen=True):
+    verb, body = "loop.status", LoopList
+    model: str = ""
+    """'' = all."""
+
+
+class StopLoop(Question[LoopStatus], frozen=True):
+    """It also ends the job or the rollout of a cycle that is under way."""
+
+    verb, body, needs = "loop.stop", LoopStatus, "submit"
+    model: str
+
+
 class ReadRollout(Question[RolloutStatus], frozen=True):
     """Of the job, or of the one that serves the model; with neither, of the only one that serves."""
 
@@ -401,6 +424,9 @@ QUESTIONS: Final[dict[str, type[Question[Any]]]] = {
         ReadRollout,
         StartRollout,
         SteerRollout,
+        StartLoop,
+        ReadLoops,
+        StopLoop,
         ListNodes,
         ReadTop,
         ReadNode,

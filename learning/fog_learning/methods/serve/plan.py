@@ -4,12 +4,23 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from fog_common.wire.serving import MAX_BATCH
 from fog_learning.serving.inference.cutting import CutKeys
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 from fog_learning.serving.inference.ops import AgreeBy
+
+
+class Drift(Struct, frozen=True, forbid_unknown_fields=True):
+    enabled: bool = True
+    """Whether the nodes measure drift."""
+    every_s: Annotated[float, Meta(ge=0, le=86_400)] = 1.0
+    """A node counts one example in this many seconds, because similar examples in a row would look like drift. `0` counts all."""
+    window_rows: Annotated[int, Meta(ge=100, le=10_000)] = 500
+    """The number of counted examples in a window."""
+    reference_windows: Annotated[int, Meta(ge=1, le=10_000)] = 4
+    """How many of a node's first windows under a version make its reference."""
 
 
 class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -35,7 +46,7 @@ class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The memory, in MB, for running a model whose inputs can have any size. A request that needs more fails with status 500. This memory is not
     reserved, so include it in `resources.memory_mb`."""
     shadow_budget: Annotated[float, Meta(gt=0, le=1)] = 0.2
-    """During a rollout, the fraction of its time that a canary may spend on shadowed requests."""
+    """During a rollout, the fraction of its time that a canary may spend on shadowed requests, or on its labelled examples."""
     agree_by: AgreeBy = "auto"
     """How a rollout decides whether two versions agree on the first output for an example. `class` compares the argmax, and `value` compares the
     values within `rtol` and `atol`. `auto` uses `class` if the model has named classes, and otherwise `value`."""
@@ -43,6 +54,8 @@ class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The relative tolerance. Two values agree if `abs(new - old) <= atol + rtol * abs(old)`."""
     atol: Annotated[float, Meta(ge=0, le=1e30)] = 1e-4
     """The absolute tolerance, in the unit of the output."""
+    drift: Drift = Drift()
+    """How each node compares its requests with the first ones that it answered with this version."""
 
     @property
     def queue_bytes(self) -> int:

@@ -116,3 +116,23 @@ def _names(tensors: Sequence[InferTensor | TensorSpec]) -> str:
 def has_free_axes(signature: Signature) -> bool:
     """Whether a request decides the size of a run by more than its number of rows."""
     return any(-1 in spec.shape[signature.batches :] for spec in signature.inputs)
+
+
+def is_classifier(signature: Signature) -> bool:
+    """Whether the first output has a score for each named class."""
+    first = signature.outputs[0]
+    return first.datatype != "BYTES" and first.shape[1:] == (len(signature.classes),)
+
+
+def has_rows(signature: Signature) -> bool:
+    """Whether the first axis of all inputs and of the first output counts independent examples."""
+    return signature.batches or all(spec.shape[:1] == (1,) for spec in (*signature.inputs, signature.outputs[0]))
+
+
+def why_no_labels(signature: Signature) -> str:
+    """Why the requests of a model cannot be captured and labelled; '' if they can."""
+    if not is_classifier(signature):
+        return "labels need a classifier with named classes (a Learner names them in its attribute `classes`)"
+    if not has_rows(signature) or (has_free_axes(signature) and not signature.text):
+        return "labels need a model whose examples are independent and of one size"
+    return ""

@@ -95,7 +95,14 @@ class Batches:
         size = self._job.train.batch_size
         if count <= size:
             return np.arange(count, dtype=np.int64)
-        first, chosen = step * size, []
+        if not self._job.retrain or (captured := self._rows.main.captured) is None:
+            return self._passing(slot, step, count, size, lane)
+        old, new = count - len(captured.train_y), len(captured.train_y)
+        fresh = min(new, max(1, size - old, round(size * (1 - self._job.retrain.old_rows))))
+        return np.concatenate([self._passing(slot, step, old, size - fresh, lane), old + self._passing(slot, step, new, fresh, lane + "captured")])
+
+    def _passing(self, slot: int, step: int, count: int, size: int, lane: str) -> Index:
+        first, chosen = step * size, [np.empty(0, np.int64)]
         while size:
             epoch, at = divmod(first, count)
             chosen.append(self._order(slot, epoch, count, lane)[at : at + size])

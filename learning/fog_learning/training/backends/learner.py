@@ -26,6 +26,7 @@ from fog_learning.job.sections import JobFile
 from fog_learning.strategies.custom import BESIDE, Untrained, config_of, dtype_beside, extras_of, first_value, model_of, returned_beside
 from fog_learning.strategies.fedavg import on_grid
 from fog_learning.strategies.validation import is_finite, require_fit
+from fog_learning.training.backends.base_weights import load_weights
 from fog_learning.training.process import LearnerProcess
 
 TRIAL_S: Final = 10.0
@@ -212,9 +213,17 @@ class LearnerBackend:
                 raise OpError(
                     f"initial_weights names an array {reserved[0][:80]!r}, but a job with a strategy reserves the prefix {BESIDE}; rename it"
                 )
+            if self.job.retrain:
+                first = self._inherited(self.job.retrain.model, first)
             self._shared = _described(first, answer["buffers"])
             self._first, self.layout = Arrays(first, frozen=True), self._shared.layout
             self.weights = short_digest(answer["base"])
+
+    def _inherited(self, version: str, first: Arrays) -> Arrays:
+        stored = load_weights(version, self._options["weights"] or {}, {}).arrays
+        if _layout(stored) != _layout(first):
+            raise OpError(f"initial_weights gives other names, shapes or dtypes than {version} has; use the code and arguments of its own job")
+        return Arrays({name: stored[name].copy() for name in first})
 
     def _prepare_late(self) -> None:
         """Build the Learner for a task that came after the preflight."""

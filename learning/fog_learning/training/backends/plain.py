@@ -50,7 +50,7 @@ class PlainBackend:
         self.job, self._method, self._options, self._on_unfit = job, method_of(job), options, on_unfit
         self._env: Mapping[str, str] = options.get("env", os.environ)
         self.allow_models: Sequence[str] = options.get("allow_models", ())
-        self._assigned: tuple[dict[str, int], int, Inputs | None] = (dict(slots), roster_size, None)
+        self._assigned: tuple[dict[str, int], int, Inputs | None] = (dict(slots), roster_size, options.get("inherited"))
         self._engines: dict[Engine, tuple[Backend, object]] = {}
         """Each with the assignment that it knows. Only the thread of the ops changes them."""
         self.weights = self.layout = ""

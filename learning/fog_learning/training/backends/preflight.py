@@ -114,7 +114,7 @@ def column_problems(job: JobFile, dataset: Dataset, examples: ExampleSet) -> lis
         "data.public": job.data.public is not UNSET,
         "model.exits": bool(exit_keys(job.model).exits),
         "data.scale: per_node": wide is not None and job.data.scale == "per_node",
-        "model.weights": wide is not None and any(model.get("weights") for model in models),
+        "model.weights": wide is not None and not job.retrain and any(model.get("weights") for model in models),
         "a module of your own": wide is not None and any(map(is_own, models)),
     }
     if key := next((key for key, wrong in unfit.items() if wrong), ""):
@@ -299,7 +299,7 @@ def _data_set(backend: TensorBackend, found: Findings, name: str, rows: FileRows
         problems.append(f"data.views: the nodes train one model, so their examples need one shape ({shapes})")
     slot = min(slots, default=job.data.plain)
     wanted = backend.models.branch(slot, 1).input_shape if method_of(job).branches else spec.input_shape
-    if (shape := rows.shape(slot)[0]) != wanted:
+    if (shape := rows.shape(slot)[0]) != wanted and not (job.retrain and dataset.columns):
         columns = f" (columns {', '.join(dataset.features[:SHOWN])}; data.features and data.ignore choose)" if dataset.features else ""
         problems.append(f"data set {dataset.name} has examples of shape {shape}{columns}, the model expects {wanted}")
     top = int(max(dataset.train_y.max(initial=0), dataset.test_y.max(initial=0)))
@@ -323,7 +323,7 @@ def _data_set(backend: TensorBackend, found: Findings, name: str, rows: FileRows
         rows.keep(slots, test=rates)
         examples = replace(examples, rows={slot: len(rows.train(slot)) for slot in sorted(slots)}, data=name, counts=_class_counts(job, rows, slots))
         found.examples = examples if found.examples is None else replace(found.examples, others=(*found.examples.others, examples))
-        if slots and (job.data.scale == "none" or isinstance(job.data.scale, GivenScale)):
+        if slots and not job.retrain and (job.data.scale == "none" or isinstance(job.data.scale, GivenScale)):
             same, beyond = _rounded(backend, dataset, slot)
             dataset, problems = replaced(dataset, notes=(*dataset.notes, *same)), beyond
     found.classes = class_set(dataset, spec.classes)

@@ -17,7 +17,7 @@ from fog_common.wire.inputs import ExampleSet, InputColumn, Inputs, Scale
 from fog_learning.data import DataError, Dataset, partition
 from fog_learning.data.by_time import slot_by_time
 from fog_learning.data.encoding import encoded_rows, trial_rows
-from fog_learning.data.lazy import LazyRows, blocks, by_index
+from fog_learning.data.lazy import LazyRows, blocks, by_index, joined_rows
 from fog_learning.data.moments import examples_of
 from fog_learning.data.scaling import inputs_of, own_scale
 from fog_learning.data.streams import stream
@@ -166,6 +166,8 @@ class FileRows:
         self._parts: list[Index] | None = None
         self.divided: Sequence[tuple[Index, Index]] = ()
         """(training rows, held-out rows) of each slot, for an experiment that divides the set itself; (): as the job says."""
+        self.captured: Dataset | None = None
+        """Its rows follow the training rows of each slot here. Set it after `use`."""
         self._rows: dict[tuple[str, int], Examples] = {}
         self._ids: dict[int, tuple[Index, Index]] = {}
         """slot -> (ids of its training rows in rising order, the rows that have them); without an entry for rows that have none."""
@@ -273,6 +275,8 @@ class FileRows:
                     self._rows[part, slot] = self._examples_of(*rows, slot)
                 else:
                     self._rows[part, slot] = empty = self._examples_of(*rows, slot) if empty is None else empty
+            if self.captured is not None:
+                self._rows["train", slot] = self._with_captured(self._rows["train", slot], self.captured, slot)
             if dataset.ids is not None:
                 ids = dataset.ids[train]
                 order = np.argsort(ids)
@@ -285,6 +289,11 @@ class FileRows:
         if dataset.public_x is not None:
             self._rows["public", -1] = self._examples_of(dataset.public_x, np.zeros(len(dataset.public_x), np.int64), -1)
         self._dataset = None
+
+    def _with_captured(self, old: Examples, new: Dataset, slot: int) -> Examples:
+        x = encoded_rows(new.columns, new.columns, new.train_x) if new.columns else new.train_x
+        both = joined_rows(old.x if isinstance(old.x, LazyRows) else old.x.numpy(), x)
+        return self._scaled(both, torch.cat([old.y, _tensor(new.train_y)]), slot)
 
     def _part(self, part: str, slot: int) -> Examples:
         if (part, slot) not in self._rows:

@@ -31,6 +31,7 @@ from fog_learning.job.pretrained import is_pretrained, pretrained_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import GROUP, job_of
 from fog_learning.training.backends.batches import Batches
+from fog_learning.training.backends.captured_rows import captured_dataset, like_version, only_captured
 from fog_learning.training.backends.device import Device
 from fog_learning.training.backends.frozen import without
 from fog_learning.training.backends.models import Models
@@ -39,6 +40,7 @@ from fog_learning.training.backends.preflight import Findings, inspect
 from fog_learning.training.backends.pretrained_rows import reader_for
 from fog_learning.training.backends.sets import NodeRows
 from fog_learning.training.backends.tensors import TensorBackend
+from fog_learning.training.captured import CAPTURED
 from fog_learning.training.losses import LOSSES
 
 Operation = Callable[[TensorBackend, str, dict[str, Any], Arguments], OpResult]
@@ -49,7 +51,7 @@ class TorchBackend:
     its `weights:`. allow_models: factories and modules that `model.import` may name here. device, threads: None = as the job says.
     evaluates: the job's central evaluation happens here (None: if no task here owns data). read: as load_dataset.
     groups: of the job's section `models` whose models the preflight tries, '' for the job's own; None: all.
-    feature_cache: the file in which this node keeps the features of pretrained bases.
+    feature_cache: the file in which this node keeps the features of pretrained bases. inherited: the inputs of the version in `retrain`.
     Everything is a function of (job, seed, slot, step): equal on every run with one thread count on one kind of processor.
     """
 
@@ -69,6 +71,7 @@ class TorchBackend:
         read: ReadDataset = load_dataset,
         groups: Sequence[str] | None = None,
         feature_cache: Path | None = None,
+        inherited: Inputs | None = None,
     ) -> None:
         torch.set_num_threads(threads or job.resources.threads)
         environment = os.environ if env is None else env
@@ -77,14 +80,20 @@ class TorchBackend:
         self.allow_models, self._evaluates = allow_models, evaluates
         self._device = Device(job, device or "")
         read = reader_for(section := pretrained_of(job.model), weights or {}, read)
+        captured = captured_dataset(job, paths[CAPTURED], inherited, weights or {}) if inherited and paths and CAPTURED in paths else None
+        if job.retrain and not job.retrain.old_rows:
+            read, captured = partial(only_captured, captured), None
         self._features_due = section is not None and section.train == "head"
         if section is not None and self._features_due:
             from fog_learning.training.backends.pretrained_features import FeatureExtractor
 
-            read = partial(FeatureExtractor(section, weights or {}, self._device, feature_cache).dataset, read)
+            extractor = FeatureExtractor(section, weights or {}, self._device, feature_cache)
+            read, captured = partial(extractor.dataset, read), captured and extractor.dataset(partial(only_captured, captured))
         if job.privacy.dp and job.data.local and slots and not evaluates:
             read = partial(without_holdout, read)
         limited = partial(job_dataset, job, read, paths or {}, environment)
+        if inherited is not None:
+            limited = partial(like_version, inherited, limited)
         self.rows = NodeRows(job, roster_size, self._device, limited, withholds=not method_of(job).branches)
         self.batches = Batches(job, self._device, self.rows)
         self.models = Models(job, self._device, self.rows.shape, allow_models, weights, environment)
@@ -94,6 +103,10 @@ class TorchBackend:
         self._groups = sorted(groups or ("", *self._models))
         self._found = Findings()
         self._method = method_of(job)
+        if inherited is not None:
+            self.rows.use(inherited)
+            self.models.widen(inherited)
+            self.rows.main.captured = captured
 
     # -- Backend ---------------------------------------------------------------------------
 

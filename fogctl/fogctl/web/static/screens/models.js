@@ -4,6 +4,7 @@ import { get, post, usePoll } from "../api.js";
 import { figure, items, moment, size } from "../format.js";
 import { html } from "../preact.js";
 import { Card, Heading, Table, badge, chips, jobLink, pending, useFilter } from "../widgets.js";
+import { Drift, Loop } from "./drift.js";
 import { Rollout, withRollout } from "./serving.js";
 
 function serve(model) {
@@ -36,7 +37,9 @@ function rollOut(model, jobs) {
 
 async function load() {
   const [{ versions }, { jobs }] = await Promise.all([get("model.list"), get("job.list", { active: true })]);
-  return { versions, serving: await Promise.all(jobs.filter((job) => job.serving).map(withRollout)) };
+  const whole = async (job) => withRollout(job.serving.nodes_hidden ? await get("job.status", { job: job.job }) : job);
+  const { loops } = await get("loop.status").catch(() => ({ loops: [] })); // an older coordinator has none
+  return { versions, loops, serving: await Promise.all(jobs.filter((job) => job.serving).map(whole)) };
 }
 
 export function Models() {
@@ -44,7 +47,7 @@ export function Models() {
   const [filter, matches] = useFilter("Name, tag or job");
   const heading = html`<${Heading} name="Models" about="Each finished job and each pushed file becomes a version." />`;
   if (!poll.data) return [heading, pending(poll)];
-  const { versions, serving } = poll.data;
+  const { versions, loops, serving } = poll.data;
   function action({ model, format }) {
     const [name, number] = model.split(":");
     const own = serving.filter((job) => job.serving.model === name);
@@ -60,7 +63,7 @@ export function Models() {
           .slice(0, 1)
           .map(([name, value]) => `${name} ${figure(value)}`),
     ],
-    ["From", (row) => (row.job ? jobLink(row.job) : `a .${row.format} file`)],
+    ["From", (row) => (row.job ? [jobLink(row.job), row.parent && `, after ${row.parent}`] : `a .${row.format} file`)],
     ["Size", (row) => size(row.source.size_bytes), "number"],
     ["Exports", (row) => chips(row.exports)],
     ["Created", (row) => moment(row.created_at)],
@@ -69,6 +72,8 @@ export function Models() {
   return html`
     ${heading}
     ${serving.map(({ job, rollout }) => html`<${Rollout} key=${job} rollout=${rollout} name=${job}><a href="#/jobs/${job}">See its nodes, or try it with a file</a><//>`)}
+    ${serving.map((job) => html`<${Drift} key=${job.job} serving=${job.serving} />`)}
+    ${loops.filter((loop) => loop.state !== "stopped").map((loop) => html`<${Loop} key=${loop.model} loop=${loop} />`)}
     <${Card} name="Versions" tools=${filter}>
       <${Table} rows=${versions.filter((row) => matches(row.model, row.tags, row.job))} id=${(row) => row.model} columns=${columns}
         none=${versions.length ? "No version matches the filter." : "The registry is empty. Finish a job, or add a file with `fogctl model push`."} />

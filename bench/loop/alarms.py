@@ -1,0 +1,49 @@
+"""The detector on test images that a trained model has answered: 20 references for each stream, with 50 windows after each."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+from fog_learning.methods.serve.plan import Drift
+from fog_learning.serving.drift import DriftDetector, features_of
+from foglearn.fleet.local_fleet import LocalFleet
+from foglearn.fleet.loop_demo import ShiftScenario, capturing, demo_data, shifted
+from foglearn.following import brief
+
+REFERENCES: Final = 20
+WINDOWS: Final = 50
+
+
+def measure(folder: Path) -> Iterator[dict[str, Any]]:
+    data, random = demo_data(), np.random.default_rng(0)
+    with LocalFleet(folder, 4, agent_options=capturing(data.name)) as fleet, fleet.client(120.0) as client:
+        fleet.wait_for_nodes(client, 5, 300.0)
+        (scenario := ShiftScenario(client, data)).train_and_serve()
+        signature = brief(client, scenario.job).serving.signature
+        streams = {pixels: features_of(signature, {"input": (x := shifted(data.test_x, pixels))}, scenario.scores(1, x)) for pixels in (0, 1, 2)}
+
+    def drawn(pixels: int, windows: int) -> dict[str, Any]:
+        rows = random.integers(len(data.test_y), size=windows * Drift().window_rows)
+        return {name: values[rows] for name, values in streams[pixels].items()}
+
+    for pixels in streams:
+        differing, alarms = 0, np.zeros((REFERENCES, WINDOWS), bool)
+        for alarmed in alarms:
+            detector = DriftDetector(Drift().window_rows, Drift().reference_windows)
+            detector.add(drawn(0, Drift().reference_windows))
+            for at in range(WINDOWS):
+                differing += sum(detector.add(drawn(pixels, 1)))
+                alarmed[at] = detector.record.shown.state == "drifting"
+        yield {
+            "data": data.name,
+            "shift": pixels,
+            "accuracy": float((streams[pixels]["predicted class"] == data.test_y).mean()),
+            "windows": alarms.size,
+            "differing": differing,
+            "in_alarm": int(alarms.sum()),
+            "first_alarms": sorted(int(each.argmax()) + 1 for each in alarms if each.any()),
+        }

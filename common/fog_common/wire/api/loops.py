@@ -1,0 +1,83 @@
+"""A retraining loop as people describe it and see it."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final, Literal
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from fog_common.ids import Id
+from fog_common.wire.api.rollouts import LabelGate
+from fog_common.wire.types import Finite, Text, Whole, Word
+
+CyclePhase = Literal["training", "exporting", "gating", "promoted", "rejected", "failed", "stopped"]
+UNDER_WAY: Final = ("training", "exporting", "gating")
+Seconds = Annotated[float, Meta(ge=0, le=1e9)]
+
+
+class Trigger(Struct, frozen=True, forbid_unknown_fields=True):
+    labels: Annotated[int, Meta(ge=1, le=10**9)] = 500
+    """How many new labels a cycle needs, on all nodes together. Without `accuracy_below` and `every_s`, that is all it needs."""
+    accuracy_below: Annotated[float, Meta(gt=0, le=1)] | UnsetType = UNSET
+    """With enough new labels, a cycle begins if the served version's accuracy over all nodes is below this."""
+    every_s: Seconds | UnsetType = UNSET
+    """With enough new labels, a cycle begins this many seconds after the last one began, whatever the accuracy."""
+    rest_s: Seconds = 600.0
+    """The least time between the end of a cycle and the next one."""
+
+
+class LoopFile(Struct, frozen=True, forbid_unknown_fields=True):
+    """One loop file."""
+
+    model: Id
+    """The name of the served model. It can have one loop."""
+    job: dict[str, Any]
+    """The training job of each cycle, with the keys of a job file. It runs under the model's name, on the serving nodes that capture."""
+    old_rows: Annotated[float, Meta(ge=0, lt=1)] = 0.5
+    """The fraction of each batch that comes from the job's `data`, as in `retrain.old_rows` of a job file."""
+    trigger: Trigger = Trigger()
+    """When a cycle begins."""
+    gate: LabelGate = LabelGate()
+    """What the new version must show before it answers."""
+    timeout_s: Annotated[float, Meta(ge=1, le=1e9)] = 172_800.0
+    """A cycle fails if its training and export take longer than this, as they do when a node stays away."""
+
+    def cycle_job(self, parent: str, reason: str = "") -> dict[str, Any]:
+        return {**self.job, "name": self.model, "retrain": {"model": parent, "old_rows": self.old_rows, "reason": reason}}
+
+
+class Cycle(Struct, frozen=True, kw_only=True):
+    number: Whole
+    phase: CyclePhase = "training"
+    started_at: Finite
+    ended_at: Finite | None = None
+    parent: Whole
+    """The version that was served when it began."""
+    reason: Text
+    job: Word = ""
+    """That trains."""
+    version: Whole = 0
+    """That it has made."""
+    outcome: Text = ""
+
+
+class LoopStatus(Struct, frozen=True, kw_only=True):
+    now: float
+    model: str
+    user: str
+    state: Literal["watching", "training", "exporting", "gating", "stopped"]
+    line: str
+    """What it does or waits for."""
+    new_labels: int
+    accuracy: float | None
+    """Of the served version, over all nodes; null without labels."""
+    drifting: tuple[str, ...]
+    trigger: Trigger
+    gate: LabelGate
+    cycles: tuple[Cycle, ...]
+    """The last ones, oldest first."""
+
+
+class LoopList(Struct, frozen=True, kw_only=True):
+    now: float
+    loops: tuple[LoopStatus, ...]

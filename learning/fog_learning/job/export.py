@@ -1,0 +1,38 @@
+"""The job in which a node exports a version."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from msgspec import UNSET
+
+from fog_common.errors import ConfigError
+from fog_common.wire.api.models import ModelVersion
+from fog_common.wire.serving import Precision
+
+EXPORT: Final = "export"
+
+
+def export_file(version: ModelVersion, precision: Precision, data_named: bool = False) -> dict[str, Any]:
+    """With the data of the job that has trained it. ConfigError if that is needed and unknown. data_named: the caller will name a data set."""
+    card, suffix = version.card, f"-v{version.number}-{precision}"
+    assert card is not None
+    file: dict[str, Any] = {
+        "name": version.name[: 32 - len(suffix)] + suffix,
+        "method": {"name": EXPORT},
+        "model": {"registry": version.ref, "precision": precision},
+        "nodes": {"count": 1},
+    }
+    if card.privacy and card.privacy.data and not data_named:  # whatever an export measures on those rows would get no noise
+        if precision != "float32":
+            raise ConfigError(f"{version.ref} protects the rows of {version.data}, so {precision} needs public ones: --set data.name=NAME")
+    elif version.data_keys:
+        file |= {"data": dict(version.data_keys), "seed": version.seed}
+        file["method"]["views"] = file["data"].pop("views", {})
+    elif version.data or data_named:
+        file["data"] = {"name": version.data, "label": card.label, "features": list(card.inputs.features if card.inputs else ())}
+    elif card.learner is UNSET and (precision != "float32" or card.model.get("exits")):
+        lack = "was trained without a data set" if version.job else "was pushed, so its data is unknown"
+        plain = "" if card.model.get("exits") else "; `--precision float32` needs none"
+        raise ConfigError(f"{version.ref} {lack}; name a data set of the nodes: --set data.name=NAME{plain}")
+    return file

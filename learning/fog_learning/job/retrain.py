@@ -1,0 +1,27 @@
+"""The section `retrain`: a job that goes on from a version, with the rows that the nodes have captured of it (ADR 70)."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from fog_common.wire.api.models import Reference
+from fog_common.wire.serving import StoredFile
+
+
+class Retrain(Struct, frozen=True, forbid_unknown_fields=True):
+    model: Reference
+    """The version to start from, as `NAME:N` or `NAME:TAG`. The job keeps its scale, columns and classes, and trains on the labelled examples that
+    each node has captured of NAME."""
+    old_rows: Annotated[float, Meta(ge=0, lt=1)] = 0.5
+    """The fraction of each batch that comes from `data`, so that the model does not forget. With `0` the nodes need no data set. Differential
+    privacy per row samples all examples alike, and a Learner mixes them itself."""
+    reason: Annotated[str, Meta(max_length=500)] = ""
+    """Why the new version is made. The registry keeps it."""
+    source: StoredFile | None = None
+    """Do not set this yourself. The coordinator records here the version's file."""
+
+    @property
+    def name(self) -> str:
+        return self.model.partition(":")[0]
