@@ -1,4 +1,4 @@
-# Targets: setup demo check test docs test-ui test-cluster test-tutorials test-flower test-openvino test-models test-floors digests screens bench bench-cluster bench-scale bench-peers chaos attacks packages test-packages arm clean.
+# Targets: setup demo check test docs test-ui test-cluster test-tutorials test-flower test-openvino test-models test-floors digests screens bench bench-cluster bench-loop bench-scale bench-peers chaos attacks packages test-packages arm clean.
 # All work in a fresh clone. `make demo` installs only what the demo needs into .venv; `make setup` and the other targets add the rest.
 #
 #   make setup PYTHON=python3.12                 another interpreter (3.11 or newer)
@@ -39,7 +39,7 @@ export CLUSTER_ENGINES ?= $(CURDIR)/build/cluster
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-ui test-cluster bench-cluster test-tutorials test-flower test-openvino test-models test-floors digests screens bench bench-scale bench-peers chaos attacks packages test-packages arm clean
+.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-ui test-cluster bench-cluster test-tutorials test-flower test-openvino test-models test-floors digests screens bench bench-loop bench-scale bench-peers chaos attacks packages test-packages arm clean
 
 help:
 	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
@@ -58,6 +58,7 @@ help:
 	@echo "make screens record the screens of fogctl anew in tests/golden/screens, after a change of what it prints"
 	@echo "make bench   measure against a bare MQTT loop, numpy and torch; writes bench/results/latest.json"
 	@echo "make bench-peers  install Flower and NVIDIA FLARE into .peers and measure them beside foglearn (ARGS=--help)"
+	@echo "make bench-loop   drift alarms, their cost, cycles under kills, and random labels (about 40 minutes; ARGS=cost)"
 	@echo "make bench-scale  the coordinator with 250 to 5 000 stand-in agents, played and live (about six minutes; ARGS=\"--nodes 1000\")"
 	@echo "make bench-cluster  kills, takeovers, 5 000 agents and 100 schedules of faults on those servers (an hour; ARGS=--help)"
 	@echo "make chaos   6 000 simulated and more than 50 live schedules of faults, serving under faults, then every test with all of its cases (hours; SEED=N for other schedules)"

@@ -74,6 +74,8 @@ nav:
           - how-to/registry.md
           - how-to/serve.md
           - how-to/roll-out.md
+          - how-to/drift.md
+          - how-to/loop.md
           - how-to/mqtt-requests.md
       - Operate:
           - how-to/install.md
@@ -128,6 +130,7 @@ nav:
           - results/overhead.md
           - results/scale.md
           - results/cluster.md
+          - results/loop.md
           - results/fault-tolerance.md
           - results/serving.md
           - results/photo-costs.md

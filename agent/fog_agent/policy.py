@@ -147,6 +147,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             *(_section(each, name).get("data") for each in views for name in each),
         ]
         runs_code = "learner" in spec or _section(model, "card").get("learner")
+        if trains and "retrain" in spec and not runs_code and named[0] not in self.privacy_budgets:
+            return f"captured examples count against a privacy budget here; set data.name to one of {_list((*self.privacy_budgets,))} ({HEADS})"
         if (name := next((name for name in self.privacy_budgets if runs_code or name in named), None)) is None:
             return ""
         evaluation, remedy = _section(spec, "evaluation"), ""

@@ -17,4 +17,4 @@ if __name__ == "__main__":
     for name in sys.argv[1:] or PARTS:
         with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
             for result in PARTS[name].measure(Path(folder)):
-                print(json.dumps({name: result}), flush=True)
+                print(json.dumps({name: result}), flush=True)  # noqa: T201

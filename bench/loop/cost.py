@@ -1,11 +1,16 @@
-"""What drift and capture cost a saturated node. Nodes with and without them take turns, and a second one without them shows the noise."""
+"""What drift and capture cost a saturated node.
+
+It shares one core with a node without them, and both are asked at once, so that a change of the machine's speed hits both. `off_again` shows the noise.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import os
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from random import Random
 from typing import Any, Final
 
 import numpy as np
@@ -32,28 +37,29 @@ def measure(folder: Path) -> Iterator[dict[str, Any]]:
             name: Served(fleet, client, "cnn", node, drift={"every_s": rates[0]} if rates else {"enabled": False})
             for node, (name, rates) in zip(fleet.agents, VARIANTS.items(), strict=True)
         }
-        random, turns = Random(0), []
-        began = {name: _cpu_s(each.pid) for name, each in served.items()}
-        for _ in range(TURNS):
-            turns.append({name: _turn(served[name]) for name in random.sample([*served], len(served))})
+        for thread in (thread for each in served.values() for thread in psutil.Process(each.pid).threads()):
+            with contextlib.suppress(ProcessLookupError):
+                os.sched_setaffinity(thread.id, {min(os.sched_getaffinity(0))})
+        reference = served.pop("off")
         for name, each in served.items():
-            costs = np.array([1 - turn[name][1] / np.mean([turn["off"][1], turn["off_again"][1]]) for turn in turns])
-            capture = brief(client, each.job).serving.nodes[0].capture
+            with ThreadPoolExecutor(2) as pool:
+                turns = np.array([[*pool.map(_turn, (reference, each))] for _ in range(TURNS)])
+            costs, capture = turns[:, 1, 0] / turns[:, 0, 0] - 1, brief(client, each.job).serving.nodes[0].capture
             yield {
                 "variant": name,
-                "requests_per_s": round(np.mean([turn[name][1] for turn in turns])),
                 "cost": round(costs.mean(), 4),
                 "two_standard_errors": round(2 * costs.std(ddof=1) / TURNS**0.5, 4),
-                "cpu_us": round(1e6 * (_cpu_s(each.pid) - began[name]) / sum(len(turn[name][0]) for turn in turns), 1),
-                "p99_ms": round(1000 * np.quantile(np.concatenate([turn[name][0] for turn in turns]), 0.99), 2),
+                **dict(zip(("cpu_us", "requests_per_s", "p99_ms"), turns.mean(0).T.round(1).tolist(), strict=True)),
                 "captured": capture and capture.rows,
             }
 
 
-def _turn(served: Served) -> tuple[list[float], float]:
+def _turn(served: Served) -> tuple[float, float, float]:
     """Each request has an id of its own, as one that may get a label does."""
     head, _, tail = posted(served.name, IMAGES[:1], id="#" * 16).partition(b"#" * 16)
-    return http_loop(served.url, lambda: b"%b%016x%b" % (head, time.perf_counter_ns(), tail), IN_FLIGHT, TURN_S)
+    began = _cpu_s(served.pid)
+    latencies, rate = http_loop(served.url, lambda: b"%b%016x%b" % (head, time.perf_counter_ns(), tail), IN_FLIGHT, TURN_S)
+    return 1e6 * (_cpu_s(served.pid) - began) / len(latencies), rate, 1000 * np.quantile(latencies, 0.99)
 
 
 def _cpu_s(pid: int) -> float:

@@ -299,3 +299,18 @@ tests:
             exp_annotations:
               summary: 'The clocks of the coordinator and Prometheus differ by over a minute.'
               description: 'Check `timedatectl` on both. The coordinator dates new certificates by its clock.'
+
+  - name: drift on one node
+    interval: 1m
+    input_series:
+      - {series: 'fog_serving_drifting{job="digits", node="pi-1"}', values: 0x5 1x20}
+      - {series: 'fog_serving_drifting{job="digits", node="pi-2"}', values: 0x25}
+    alert_rule_test:
+      - {eval_time: 8m, alertname: FogServingDrift, exp_alerts: []}
+      - eval_time: 15m
+        alertname: FogServingDrift
+        exp_alerts:
+          - exp_labels: {severity: warning, job: digits, node: pi-1}
+            exp_annotations:
+              summary: The requests to digits on pi-1 have changed.
+              description: Only labels tell whether the answers have suffered, so label some examples there. `fogctl job status digits` names what has changed.

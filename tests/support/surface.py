@@ -136,6 +136,7 @@ def configuration_keys() -> Iterator[str]:
     from fog_common.aliases import JOULES_PER_BYTE
     from fog_common.energy.model import WITHOUT_SENSOR, EnergyConfig
     from fog_common.energy.sensors import SENSORS
+    from fog_common.wire.api.loops import LoopFile
     from fog_coordinator.shell.config import CoordinatorConfig
     from fog_sim.faults import Schedule
     from fog_sim.links import Fleet
@@ -143,7 +144,7 @@ def configuration_keys() -> Iterator[str]:
     from foglearn.settings import Settings
 
     files = {"agent": AgentConfig, "coordinator": CoordinatorConfig, "fogctl": Settings, "links": Fleet, "topology": Shape, "faults": Schedule}
-    yield from _keys({f"{name} ": struct for name, struct in files.items()})
+    yield from _keys({f"{name} ": struct for name, struct in (files | {"loop": LoopFile}).items()})
     yield from (f"agent energy.reader={name}" for name in (EnergyConfig().reader, *WITHOUT_SENSOR, *SENSORS))
     yield from (f"agent energy.joules_per_byte.{link}" for link in JOULES_PER_BYTE)
 

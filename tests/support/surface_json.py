@@ -12,6 +12,7 @@ import shlex
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext, redirect_stderr, redirect_stdout
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
@@ -218,6 +219,24 @@ def learning(operator: Operator) -> None:
     operator.type("replay team.json --episodes 1 --out team.svg")
 
 
+def looping(operator: Operator) -> None:
+    """`loop demo` starts no fleet."""
+    from fog_agent import app as agent
+    from foglearn.fleet.loop_demo import Accuracies, DemoResult
+    from support.loops import LOOP, LoopWorld, MonitoredNode
+
+    operator.connect(LoopWorld(operator.patch))
+    Path("loop.yaml").write_text(json.dumps(LOOP))
+    operator.patch.setattr("foglearn.fleet.loop_demo.run_loop_demo", lambda *_: DemoResult("digits", 1, 1, 1, Accuracies(0, 0), Accuracies(0, 0)))
+    operator.type("loop start loop.yaml", "loop status", "loop stop m", "loop demo")
+    MonitoredNode(Path.cwd()).answer([[1, 0, 0, 0]], "a")
+    Path("node.yaml").write_text("{node: pi, state_dir: .}")
+    Path("labels.csv").write_text("id,label\na,a\nb,a\n")
+    for words in ("", "m", "m --labels labels.csv", "m --erase a"):
+        data = operator.data(partial(agent.main, f"capture {words} --config node.yaml --json".split()), "fog-agent capture")
+        operator.add("fog-agent capture", set(value_keys(data)))
+
+
 def simulated(operator: Operator) -> None:
     """`demo` gets a simulated fleet in place of its processes."""
     from support.operated import Operated
@@ -275,7 +294,7 @@ def local(operator: Operator) -> None:
 
 
 def json_keys() -> Iterator[str]:
-    for scene in (training, serving, certificates, learning, simulated, local):
+    for scene in (training, serving, looping, certificates, learning, simulated, local):
         with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
             patch.chdir(folder)
             for variable in ("XDG_CACHE_HOME", "XDG_CONFIG_HOME"):

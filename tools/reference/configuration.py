@@ -8,6 +8,7 @@ from typing import Final
 from msgspec import Struct
 
 from fog_agent.config import AgentConfig
+from fog_common.wire.api.loops import LoopFile
 from fog_coordinator.shell.config import CoordinatorConfig
 from fog_sim.faults import Schedule
 from fog_sim.links import Fleet
@@ -26,6 +27,7 @@ FILES: Final[dict[str, tuple[type[Struct], str]]] = {
         "`/etc/foglearn/coordinator.yaml`, or the file of `fog-coordinator --config`. See [the guide](../how-to/coordinator.md).",
     ),
     "fogctl": (Settings, "`~/.config/foglearn/fogctl.yaml`, or the file of `fogctl --config`. `foglearn.connect` reads it too."),
+    "loop": (LoopFile, "The file of `fogctl loop start`. See [the guide](../how-to/loop.md)."),
     "links": (Fleet, "The file of `fogctl sim --links`: simulated links and computers. See [the guide](../how-to/simulate.md)."),
     "topology": (Shape, "The file of `fogctl sim --topology`: simulated nodes with their tiers and sites."),
     "faults": (Schedule, "The file of `fogctl sim --faults`: faults that the simulator injects."),

@@ -34,7 +34,8 @@ def run_capture(folder: Path, arguments: argparse.Namespace) -> Report:
     if not (arguments.model or arguments.labels or arguments.erase or arguments.erase_all):
         states = {model: CaptureStore(folder, model).state(0) for model in models}
         lines = [f"{model}: {each.rows} examples in {each.size_bytes / 1e6:.1f} MB, {each.labelled} labelled" for model, each in states.items()]
-        return {"models": states}, lines or ["nothing is captured on this node; see `fogctl docs drift`"]
+        stores = [{"model": model, "rows": each.rows, "size_bytes": each.size_bytes, "labelled": each.labelled} for model, each in states.items()]
+        return {"models": stores}, lines or ["nothing is captured on this node; see `fogctl docs drift`"]
     if arguments.model not in models:
         raise ConfigError(f"name a model of which this node has captured examples: {listed(models) or 'there is none'}")
     store = CaptureStore(folder, arguments.model)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from pathlib import Path
+from typing import Final
 
 import numpy as np
 
@@ -14,6 +15,9 @@ from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.training.captured import write_captured
 
+LEAST_DAYS: Final = 2.0
+"""A row that expires sooner is left out, because the copy is erased with its oldest row. At most a tenth of `max_days` counts."""
+
 
 def frozen_copy(setup: WorkerSetup, model: str) -> Path:
     """Return the job's copy, which the first call writes. It is empty unless the policy allows the capture. StoreError."""
@@ -22,7 +26,8 @@ def frozen_copy(setup: WorkerSetup, model: str) -> Path:
     if allowed and file.exists():
         return file
     signature = store.signature() if allowed else None
-    rows = [row for row in reversed(store.rows("training")) if row.label in signature.classes] if signature else []
+    since = time.time() - 86_400 * max(setup.capture.max_days - LEAST_DAYS, 0.9 * setup.capture.max_days)
+    rows = [row for row in reversed(store.rows("training")) if row.label in signature.classes and row.at > since] if signature else []
     stored = store.inputs(row.key for row in rows) if rows else {}
     if signature and signature.text:  # token ids that a client has made itself
         stored = {key: inputs for key, inputs in stored.items() if inputs[0].datatype == "BYTES"}

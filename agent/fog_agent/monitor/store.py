@@ -108,7 +108,8 @@ class CaptureStore:
                 held = row.use == "random" and int.from_bytes(blake3(content).digest(4)) % HELD_OUT_EVERY == 0
                 values = (*msgspec.structs.astuple(replace(row, use="held_out") if held else row), form, content)
                 database.execute(f"INSERT INTO rows ({_FIELDS}, form, inputs) VALUES ({', '.join('?' * len(values))})", values)
-            _shrink(database, policy.max_mb * 1_000_000)
+                if _size(database) > policy.max_mb * 1_000_000:
+                    _shrink(database, policy.max_mb * 1_000_000)
 
     def release_ids(self, ids: Mapping[str, Sequence[str]]) -> None:
         """Take these ids, by device, from their rows. New requests have them, whose labels must not reach the old rows."""

@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 import numpy as np
+from msgspec import Struct
 
 from fog_agent.monitor.feedback import MOST_LABELS
 from fog_common.config import Document
@@ -160,8 +161,22 @@ def _is_hindered(server: ServerShown) -> bool:
     return server.state == "answering" and (not server.url or bool(server.capture and server.capture.problem))
 
 
-def run_loop_demo(folder: Path, agents: int, seed: int, note: Callable[[str], None]) -> dict[str, Any]:
-    """Return the figures. JobFailed if a process ends or no version is promoted."""
+class Accuracies(Struct, frozen=True):
+    shifted: float
+    old: float
+
+
+class DemoResult(Struct, frozen=True):
+    data: str
+    nodes: int
+    windows_to_alarm: int
+    labels: int
+    before: Accuracies
+    after: Accuracies
+
+
+def run_loop_demo(folder: Path, agents: int, seed: int, note: Callable[[str], None]) -> DemoResult:
+    """JobFailed if a process ends or no version is promoted."""
     data = demo_data()
     if data.name != "mnist":
         note("MNIST is not in $FOGLEARN_DATA/mnist, so this uses the built-in digits of 8x8 pixels")
@@ -187,8 +202,8 @@ def run_loop_demo(folder: Path, agents: int, seed: int, note: Callable[[str], No
         cycle = scenario.cycle(1, lambda now: note(f"{now.phase}: {now.outcome or (f'{data.name}:{now.version}' if now.version else now.reason)}"))
         if cycle.phase != "promoted":
             raise JobFailed(cycle.outcome)
-        before, after = ({"shifted": scenario.accuracy(each, scenario.pixels), "old": scenario.accuracy(each, 0)} for each in (1, cycle.version))
-    return {"data": data.name, "nodes": agents, "windows_to_alarm": windows, "labels": labels, "before": before, "after": after}
+        before, after = (Accuracies(scenario.accuracy(each, scenario.pixels), scenario.accuracy(each, 0)) for each in (1, cycle.version))
+    return DemoResult(data.name, agents, windows, labels, before, after)
 
 
 def _drift(servers: Sequence[ServerShown]) -> str:

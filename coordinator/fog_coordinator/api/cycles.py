@@ -123,7 +123,7 @@ def _advance(core: Core, now: float, loop: Loop, cycle: Cycle) -> str:
     if (rollout := _rollout(served, loop)) is not None:
         line = rollout_line(file.model, rollout)
         if rollout.settled:
-            return end_cycle(core, now, loop, "promoted" if rollout.phase == "done" else "rejected", line)
+            return end_cycle(core, now, loop, "promoted" if rollout.phase == "done" else "rejected" if rollout.rejected else "failed", line)
         return "; ".join(filter(None, (line, rollout_advice(file.model, rollout) if rollout.stalled else "")))
     if (active := serving.active.version) != cycle.parent:
         return end_cycle(core, now, loop, "promoted" if active == cycle.version else "stopped", f"an operator has chosen {file.model}:{active}")

@@ -126,6 +126,7 @@ def _steer(core: Core, now: float, user: str, job: Job, action: str) -> None:
             rollout.promote()
     elif action != "promote" and not gone_back:
         with core.director.changing(now, job):
+            rollout.rejected = True
             rollout.go_back(f"{user} asked for it", [node for node in job.roster if not node_report(job, core.registry.get(node)).crashing])
 
 

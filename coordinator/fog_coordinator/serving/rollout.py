@@ -128,6 +128,8 @@ class Rollout(Struct):
     labels: LabelCounts = LabelCounts()
     passed: bool = False
     """The gate on labels is passed."""
+    rejected: bool = False
+    """That gate or a person has sent it back, and not the failure of a node."""
 
     @property
     def stable(self) -> int:
@@ -365,10 +367,10 @@ class Rollout(Struct):
                 self.quiet_s = 0.0
             self.labels = counts
             unfinished = None in told or counts.pending or len(told) < self._wanted(reports)
-            if counts.rows < gate.min_labels or (unfinished and self.quiet_s < IDLE_S):
+            if counts.rows < gate.min_labels or (unfinished and self.quiet_s < self.policy.load_timeout_s):
                 return
             test = label_results(gate, counts)[-1]
-            self.passed = test.passed
+            self.passed, self.rejected = test.passed, not test.passed
             if not test.passed:
                 self.go_back(f"it is not clearly better: {accuracies(counts)} ({test.measured}, needed {test.needed})")
         if self.passed and gate.promote == "auto":

@@ -67,7 +67,7 @@ def demo(
 
     with stoppable(), tempfile.TemporaryDirectory(prefix="foglearn-demo-", ignore_cleanup_errors=True) as folder:
         data = run_loop_demo(Path(folder), agents, seed, session.out.note)
-    rows = [(f"{kind} images", *(f"{data[when][kind]:.3f}" for when in ("before", "after"))) for kind in ("shifted", "old")]
+    rows = [(f"{kind} images", *(f"{getattr(each, kind):.3f}" for each in (data.before, data.after))) for kind in ("shifted", "old")]
     session.out.result(data, ["", *listing(("test accuracy", "before", "after"), rows)])
 
 

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from msgspec import UNSET
 
 from fogctl.jobfile import NameOption, SetOption, job_and_warnings
 from fogctl.session import Session, command
+
+if TYPE_CHECKING:
+    from fog_common.config import Document
 
 
 def register(app: typer.Typer) -> None:
@@ -18,7 +21,7 @@ def register(app: typer.Typer) -> None:
 
 def validate(
     session: Session,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The job file.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The job file, or a loop file.")],
     name: NameOption = None,
     sets: SetOption = None,
 ) -> None:
@@ -29,7 +32,10 @@ def validate(
     from foglearn.jobfile import read_document
 
     session.allow_methods()
-    job, warnings = job_and_warnings(read_document(file), name=name, sets=sets)
+    if "job" in (document := read_document(file)).root and "method" not in document.root and not (name or sets):
+        _validate_loop(session, document)
+        return
+    job, warnings = job_and_warnings(document, name=name, sets=sets)
     shares = f"{len(job.data.views)} views of" if job.data.views else f"{job.data.partition.kind} partition of"
     where = "each node's own" if job.data.local else shares
     sizes = f"{'x'.join(map(str, job.model.get('input_shape', ())))} inputs and {job.model.get('classes')} outputs"
@@ -44,3 +50,15 @@ def validate(
     if "registry" in job.model:
         line = f"{file}: ok: {job.name}, {job.method['name']} {job.model['registry']}; `fogctl plan` also asks the registry and the nodes"
     session.out.result({"file": str(file), "job": job_spec(job), "warnings": warnings}, [line])
+
+
+def _validate_loop(session: Session, document: Document) -> None:
+    from foglearn.loops import read_loop
+
+    warnings: list[str] = []
+    loop = read_loop(document, warnings.append)
+    lines = [
+        *(f"warning: {text}" for text in warnings),
+        f"{document.source}: ok: a loop that retrains {loop.model} with {loop.job['method']['name']}",
+    ]
+    session.out.result({"file": document.source, "job": loop.job, "warnings": warnings}, lines)

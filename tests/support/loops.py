@@ -1,0 +1,91 @@
+"""A monitor that is turned by hand, and a simulated fleet whose nodes report what a test makes up of their labels."""
+
+import numpy as np
+from msgspec.structs import replace
+
+from fog_agent.core import AgentCore
+from fog_agent.monitor.config import CapturePolicy
+from fog_agent.monitor.monitor import Monitor
+from fog_agent.worker.frames import WorkerSetup
+from fog_common.bus.base import BrokerConfig
+from fog_common.runtime.requests import Offering
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.api.verbs import ReadLoops, StartLoop
+from fog_common.wire.inputs import Inputs
+from fog_common.wire.monitoring import CaptureState, DriftState, LabelCounts, MonitorState
+from fog_common.wire.serving import ServingState
+from fog_coordinator.models import registrar
+from fog_learning.methods.serve.plan import Drift, Plan
+from fog_learning.serving.inference.arrays import array_tensor
+from fog_learning.serving.inference.messages import Answered
+from support.operated import spec
+from support.serving import SIGNATURE, ServingWorld, standin_version
+
+LOOP = {"model": "m", "job": spec("m", rounds=4), "trigger": {"labels": 300, "rest_s": 0}, "gate": {"promote": "auto"}}
+BETTER, SAME = LabelCounts(20, 10, 1, 8), LabelCounts(20, 10, 3, 3)
+
+
+class MonitoredNode:
+    """Its model scores the classes a, b and c by the first three of its four inputs."""
+
+    def __init__(self, folder, withhold=(), every_s=0.0, signature=SIGNATURE, **capture):
+        (folder / "jobs/s").mkdir(parents=True, exist_ok=True)
+        policy = CapturePolicy(**{"models": ("m",), "rows_per_minute": 1e6, **capture})
+        self.setup = WorkerSetup("pi", "home", "edge", "main", BrokerConfig(), str(folder), "s", 1, withhold=withhold, capture=policy)
+        self.answered, self.version, self.signature, self.deployment, self.sessions = [], 1, signature, None, {}
+        self.monitor = Monitor(self.setup, "m", Plan(drift=Drift(every_s=every_s), shadow_budget=1.0), self._look, self.sessions)
+        self.store = self.monitor.store
+
+    def _look(self):
+        answered, self.answered = self.answered, []
+        return answered, Offering("m", self.version, {self.version: self.signature}), self.deployment
+
+    def answer(self, rows, id="", device="", tick=True):
+        x = np.array(rows, np.float32)
+        self.answered.append(
+            Answered(self.version, device, id, (array_tensor(SIGNATURE.inputs[0], x),), (array_tensor(SIGNATURE.outputs[0], x[:, :3]),))
+        )
+        if tick:
+            self.monitor.tick()
+
+    def state(self):
+        self.monitor.tick()
+        return self.monitor.state(ServingState(self.version))
+
+
+class LoopWorld(ServingWorld):
+    """The job `s` serves m:1 on three nodes. Each version that a job makes can be served at once."""
+
+    def __init__(self, patch):
+        super().__init__()
+        self.monitors = {f"node-{at}": MonitorState(DriftState(), CaptureState(), BETTER) for at in (1, 2, 3)}
+        card = ModelCard(job="m", model=LOOP["job"]["model"], inputs=Inputs((4,), (0.0,), (1.0,)))
+        version_of, on_state = registrar._version_of, AgentCore.on_worker_state
+
+        def reported(core, job, state, *rest):
+            tasks = (replace(task, serving=replace(task.serving, monitor=self.monitors[core.node])) if task.serving else task for task in state.tasks)
+            on_state(core, job, replace(state, tasks=tuple(tasks)), *rest)
+
+        first = replace(standin_version(b"first"), format="safetensors", card=card)
+        patch.setattr(AgentCore, "on_worker_state", reported)
+        patch.setattr(registrar, "_version_of", lambda *given: replace(version_of(*given), exports=first.exports, card=card))
+        self.wait(3.0)
+        self.coordinator.files.put(b"first")
+        self.serve(self.coordinator.core.models.add(first).ref)
+
+    def report(self, *nodes, **fields):
+        self.monitors |= {node: replace(self.monitors[node], **fields) for node in nodes or self.monitors}
+
+    def labelled(self, each, accuracy=0.7):
+        self.report(capture=CaptureState(each, 0, each, each // 5, each, min(200, each), accuracy))
+
+    def start_loop(self, **keys):
+        return self.coordinator.ask(StartLoop("m", LOOP | keys))
+
+    @property
+    def loop(self):
+        return self.coordinator.ask(ReadLoops("m")).loops[0]
+
+    def ended(self, number=1):
+        self.until(lambda: self.coordinator.core and len(cycles := self.loop.cycles) >= number and cycles[number - 1].ended_at)
+        return self.loop.cycles[number - 1]
