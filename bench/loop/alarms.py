@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_learning.methods.serve.plan import Drift
+from fog_learning.job.drift import Drift
 from fog_learning.serving.drift import DriftDetector, features_of
 from foglearn.fleet.local_fleet import LocalFleet
 from foglearn.fleet.loop_demo import ShiftScenario, capturing, demo_data, shifted

@@ -15,7 +15,7 @@ from fog_common.wire.inputs import Inputs
 from fog_common.wire.monitoring import CaptureState, DriftState, LabelCounts, MonitorState
 from fog_common.wire.serving import ServingState
 from fog_coordinator.models import registrar
-from fog_learning.methods.serve.plan import Drift, Plan
+from fog_learning.job.drift import Drift
 from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.messages import Answered
 from support.operated import spec
@@ -33,7 +33,7 @@ class MonitoredNode:
         policy = CapturePolicy(**{"models": ("m",), "rows_per_minute": 1e6, **capture})
         self.setup = WorkerSetup("pi", "home", "edge", "main", BrokerConfig(), str(folder), "s", 1, withhold=withhold, capture=policy)
         self.answered, self.version, self.signature, self.deployment, self.sessions = [], 1, signature, None, {}
-        self.monitor = Monitor(self.setup, "m", Plan(drift=Drift(every_s=every_s), shadow_budget=1.0), self._look, self.sessions)
+        self.monitor = Monitor(self.setup, "m", Drift(every_s=every_s), 1.0, self._look, self.sessions)
         self.store = self.monitor.store
 
     def _look(self):

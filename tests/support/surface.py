@@ -162,10 +162,15 @@ def routes() -> Iterator[str]:
     yield from (f"agent GET {path}" for path in of_agent.call_args.args[2])
     yield from (f"coordinator GET {path}" for path in of_coordinator.call_args.args[2])
     yield from (f"ui {method} {PREFIX}{name}" for name, operation in OPERATIONS.items() for method in operation.methods)
-    serving = InferenceApp(mock.Mock(), HttpConfig())
+    with mock.patch("fog_agent.http.routes.bearer_token", return_value=b"t"):
+        serving = InferenceApp(mock.Mock(), HttpConfig())
     for path in ENDPOINTS:  # the refusal of another method names those that the path takes
         send = mock.AsyncMock()
-        asyncio.run(serving({"path": path.format(model="m", version=1), "method": "TRACE", "headers": []}, mock.AsyncMock(), send))
+        asyncio.run(
+            serving(
+                {"path": path.format(model="m", version=1), "method": "TRACE", "headers": [(b"authorization", b"Bearer t")]}, mock.AsyncMock(), send
+            )
+        )
         allowed = dict(send.call_args_list[0].args[0]["headers"])[b"allow"].decode()
         yield from (f"serving {method} {path}" for method in allowed.split(", "))
 

@@ -17,7 +17,7 @@ from fog_agent.monitor.sampling import Allowance, AnsweredRows
 from fog_common.formats import check_format
 from fog_common.program.durable import write_durably
 from fog_common.wire.monitoring import DriftState
-from fog_learning.methods.serve.plan import Drift
+from fog_learning.job.drift import Drift
 from fog_learning.serving.drift import DriftDetector, DriftRecord, features_of
 from fog_learning.serving.inference.arrays import tensor_array
 

@@ -34,7 +34,7 @@ from fog_common.wire.messages import WorkerState
 from fog_common.wire.monitoring import CaptureState, LabelCounts, MonitorState
 from fog_common.wire.serving import Deployment, ServingState
 from fog_common.wire.text import printable
-from fog_learning.methods.serve.plan import Plan
+from fog_learning.job.drift import Drift
 from fog_learning.serving.inference.checks import has_rows, why_no_labels
 from fog_learning.serving.inference.messages import Answered
 from fog_learning.serving.inference.session import ModelSession
@@ -49,16 +49,16 @@ Look = Callable[[], tuple[list[Answered], Offering, Deployment | None]]
 
 
 class Monitor:
-    """`feedback`, `reported` and `close` are for any thread."""
+    """`feedback`, `reported` and `close` are for any thread. budget: as of LabelComparison."""
 
-    def __init__(self, setup: WorkerSetup, model: str, plan: Plan, look: Look, sessions: Mapping[int, ModelSession]) -> None:
-        self._setup, self._model, self._plan, self._look, self._sessions = setup, model, plan, look, sessions
+    def __init__(self, setup: WorkerSetup, model: str, drift: Drift, budget: float, look: Look, sessions: Mapping[int, ModelSession]) -> None:
+        self._setup, self._model, self._budget, self._look, self._sessions = setup, model, budget, look, sessions
         self.store = CaptureStore(Path(setup.state_dir), model) if model in setup.capture.models else None
         self._sampler = Sampler(setup.capture.rows_per_minute)
         self._drift: DriftWatch | None = None
-        if plan.drift.enabled and "drift" not in setup.withhold:
+        if drift.enabled and "drift" not in setup.withhold:
             try:
-                self._drift = DriftWatch(plan.drift, Path(setup.state_dir, "jobs", setup.job, "drift.json"))
+                self._drift = DriftWatch(drift, Path(setup.state_dir, "jobs", setup.job, "drift.json"))
             except FormatError as error:
                 log.warning("drift is not measured: %s", error)
         self._comparison: LabelComparison | None = None
@@ -174,7 +174,7 @@ class Monitor:
 
     def _compare(self, store: CaptureStore, deployment: Deployment) -> None:
         if self._comparison is None or self._comparison.attempt != deployment.attempt:
-            self._comparison = LabelComparison(deployment.attempt, store, self._plan.shadow_budget)
+            self._comparison = LabelComparison(deployment.attempt, store, self._budget)
         old, new = (self._sessions.get(release.version) if release else None for release in (deployment.active, deployment.standby))
         if old is not None and new is not None:
             self._comparison.advance(old, new)

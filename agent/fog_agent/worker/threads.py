@@ -376,7 +376,7 @@ class Worker:
                 return host.take_answered(), host.offering, self.core.desired.deployment if self.core.desired else None
 
         plan: Any = plan_of(self._prepared.job)[1]
-        self.monitor = Monitor(self._setup, deployment.model, plan, look, getattr(self._prepared.backend, "sessions", {}))
+        self.monitor = Monitor(self._setup, deployment.model, plan.drift, plan.shadow_budget, look, getattr(self._prepared.backend, "sessions", {}))
         if self.monitor.wanted:
             self.monitor.start()
 

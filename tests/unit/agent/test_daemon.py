@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -57,7 +58,7 @@ def test_a_fault_in_measuring_ends_nothing(tmp_path: Path, caplog: pytest.LogCap
 
 def test_the_coordinator_hears_of_a_full_disk_and_of_the_wall_clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("fog_agent.node.state.is_full", lambda _: True)
-    monkeypatch.setattr("fog_agent.daemon.time", Mock(time=lambda: 1234.5))
+    monkeypatch.setattr("fog_agent.daemon.time", Mock(time=lambda: 1234.5, localtime=time.localtime))
     daemon, said = daemon_of(tmp_path, Inbox[Item]()), []
     monkeypatch.setattr(daemon._bus, "publish", lambda topic, payload, *_: said.append(decode(payload)))
     daemon._keep_house(1.0, due=True)

@@ -164,7 +164,9 @@ ALLOWED = {
     "common/fog_common/identity/findings.py": {"time.time", "time.gmtime", "time.strftime"},  # the end of a certificate, in a check
     "agent/fog_agent/identity/asking.py": {"time.time"},  # the words for a line that the broker refuses
     "agent/fog_agent/identity/join.py": {"time.time"},  # whether the new certificate has expired
-    "agent/fog_agent/daemon.py": {"time.time"},  # reported in heartbeats, for `fogctl doctor`
+    "agent/fog_agent/daemon.py": {"time.time", "time.localtime"},  # reported in heartbeats, for `fogctl doctor`; the hours of training
+    **{f"agent/fog_agent/monitor/{name}.py": {"time.time"} for name in ("frozen", "sampling", "store")},  # the age of captured rows
+    "agent/fog_agent/monitor/command.py": {"time.strftime", "time.localtime"},  # their list
     "fogctl/fogctl/verbs/doctor.py": {"time.time"},  # compared with the other clocks
     "fogctl/fogctl/verbs/enroll.py": {"time.time"},  # whether new certificates would have expired
     "api/foglearn/fleet/identities.py": {"time.time"},  # the end of a new certificate

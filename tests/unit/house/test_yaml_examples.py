@@ -20,6 +20,7 @@ from fog_sim.faults import Schedule
 from fog_sim.links import Fleet
 from fog_sim.shape import Shape
 from fogctl.jobfile import read_job
+from foglearn.loops import read_loop
 from foglearn.settings import Settings
 from support.pages import PAGES, Block, blocks
 from support.paths import ROOT
@@ -43,6 +44,8 @@ def load(block: Block) -> object:
     if block.title in FOREIGN:
         return yaml.safe_load(block.text)
     written = config.compose(block.text).root
+    if block.title == "loop.yaml":
+        return read_loop(config.Document(written, ""), pytest.fail)
     if block.title in FILES:
         struct, required = FILES[block.title]
         return config.convert(required | written, struct)

@@ -4,23 +4,13 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from fog_common.wire.serving import MAX_BATCH
+from fog_learning.job.drift import Drift
 from fog_learning.serving.inference.cutting import CutKeys
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 from fog_learning.serving.inference.ops import AgreeBy
-
-
-class Drift(Struct, frozen=True, forbid_unknown_fields=True):
-    enabled: bool = True
-    """Whether the nodes measure drift."""
-    every_s: Annotated[float, Meta(ge=0, le=86_400)] = 1.0
-    """A node counts one example in this many seconds, because similar examples in a row would look like drift. `0` counts all."""
-    window_rows: Annotated[int, Meta(ge=100, le=10_000)] = 500
-    """The number of counted examples in a window."""
-    reference_windows: Annotated[int, Meta(ge=1, le=10_000)] = 4
-    """How many of a node's first windows under a version make its reference."""
 
 
 class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -32,7 +32,7 @@ def test_on_a_machine_of_several_agents_an_op_is_not_busy_while_it_waits(shares:
             return {}, {}
 
         monkeypatch.setattr(hosting, "run", waits)
-        worker.core = SimpleNamespace(host=worker)  # type: ignore[assignment]
+        worker.core = SimpleNamespace(host=worker, is_training=bool)  # type: ignore[assignment]
         worker._prepared = SimpleNamespace(job=None, backend=None)  # type: ignore[assignment]
         worker._store = SimpleNamespace(log=None)  # type: ignore[assignment]
         done = worker._run_op(Compute(1, "trainer-0", 0, ("trained",), "train", {}, {}, {}))

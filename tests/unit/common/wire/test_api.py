@@ -35,6 +35,7 @@ from fog_common.wire.api.verbs import (
     ReadDataStats,
     ReadJob,
     ReadLog,
+    ReadLoops,
     ReadModel,
     ReadNode,
     ReadPush,
@@ -49,9 +50,11 @@ from fog_common.wire.api.verbs import (
     ResumeJob,
     RevokeDevices,
     SetNode,
+    StartLoop,
     StartRollout,
     SteerRollout,
     StopJob,
+    StopLoop,
     SubmitJob,
     TagModel,
 )
@@ -60,6 +63,7 @@ from fog_common.wire.messages import Reply
 from fog_common.wire.modules import ShippedModule
 from fog_coordinator.api import verbs
 from fog_coordinator.state.effects import Answer
+from support.loops import LOOP, LoopWorld
 from support.reports import MeasuringNode
 from support.serving import ServingWorld, serving_job, standin_version
 from support.stand_ins import SPEC, World
@@ -105,6 +109,7 @@ ASKED: list[Question[Any]] = [
     SubmitJob(serving_job("asked", "asked")),
     OpenInference("asked"),
 ]
+LOOPS: list[Question[Any]] = [StartLoop("m", LOOP), ReadLoops(), StopLoop("m")]
 ROLLOUTS: list[Question[Any]] = [StartRollout("s", "m:2"), ReadRollout(), SteerRollout("s", "abort")]
 
 
@@ -126,12 +131,21 @@ def world() -> World:
 
 def test_every_verb_is_asked_here() -> None:
     with_a_ca = {"node.enroll", "node.revoke", "broker.crl"}  # tests/unit/coordinator/test_enrolment.py asks them over the wire
-    assert {question.verb for question in (*ASKED, *ROLLOUTS)} == set(QUESTIONS) - with_a_ca
+    assert {question.verb for question in (*ASKED, *ROLLOUTS, *LOOPS)} == set(QUESTIONS) - with_a_ca
 
 
 def test_a_reply_comes_out_of_the_wire_as_it_went_in(world: World) -> None:
     for question in ASKED:  # in order: some need the earlier ones
         over_the_wire(world, question)
+
+
+def test_so_does_that_of_a_loop(monkeypatch) -> None:
+    world = LoopWorld(monkeypatch)
+    world.labelled(100)
+    world.wait(10.0)
+    for question in LOOPS:
+        body = world.coordinator.ask(question)
+        assert msgspec.msgpack.decode(msgspec.msgpack.encode(body), type=question.body) == body
 
 
 def test_so_does_that_of_a_rollout() -> None:
