@@ -130,7 +130,7 @@ nav:
           - results/overhead.md
           - results/scale.md
           - results/cluster.md
-          - results/loop.md
+          - results/retraining.md
           - results/fault-tolerance.md
           - results/serving.md
           - results/photo-costs.md

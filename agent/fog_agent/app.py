@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import logging
 import secrets
 import sys
@@ -146,7 +147,8 @@ def _capture(arguments: argparse.Namespace) -> int:
     from fog_agent.monitor.command import run_capture
 
     data, lines = run_capture(state_dir(_service_config(arguments)), arguments)
-    print(envelope.ok(msgspec.to_builtins(data)) if arguments.json else "\n".join(lines))  # noqa: T201
+    with contextlib.suppress(BrokenPipeError):  # as behind `| head`
+        print(envelope.ok(msgspec.to_builtins(data)) if arguments.json else "\n".join(lines))  # noqa: T201
     return 0
 
 

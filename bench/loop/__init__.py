@@ -1,1 +1,1 @@
-"""The figures of docs/results/loop.md. They use MNIST if $FOGLEARN_DATA has it."""
+"""The figures of docs/results/retraining.md. They use MNIST if $FOGLEARN_DATA has it."""

@@ -36,7 +36,7 @@ slow = pytest.mark.slow
 PATIENCE_S = 400.0
 TOKEN = "a-token-for-labelling"
 MARKUP = "<b>worn</b>"
-MODELS = ("parts", "tools", "fresh", "private", "tree", "own", "photos", "reports", "page", "full")
+MODELS = ("parts", "tools", "fresh", "private", "tree", "own", "photos", "reports", "page", "full", "gossip", "windows")
 NUMBERS = {
     "method": {"name": "fedavg", "local_steps": 20},
     "model": {"name": "mlp", "hidden": [16]},
@@ -90,11 +90,12 @@ def served(fleet, name, job, **options):
         serving.stop()
 
 
-def labelled_rows(urls, words=False):
+def labelled_rows(urls, words=False, windows=False):
     """Parts with a high `a` used to be worn. Where `b` is high, they no longer are."""
     rows = np.random.default_rng(1).normal((1.5, 4), 0.4, (len(urls), 150, 2)).astype(np.float32)
     for url, x in zip(urls, rows, strict=True):
-        inputs = [{"name": "input", "datatype": "FP32", "shape": x.shape, "data": x.ravel().tolist()}]
+        sent = x[..., None].repeat(2, 2) if windows else x
+        inputs = [{"name": "input", "datatype": "FP32", "shape": sent.shape, "data": sent.ravel().tolist()}]
         if words:
             columns = {"a": x[:, 0].tolist(), "b": x[:, 1].tolist(), "tool": ["drill", "unheard of"] * 75}
             inputs = [
@@ -142,7 +143,7 @@ def test_a_cycle_improves_the_model_and_a_tap_with_the_keys_finds_no_row(fleet):
 
 
 @slow
-@pytest.mark.parametrize("name", ["tools", "fresh", "private", "tree", "own"])
+@pytest.mark.parametrize("name", ["tools", "fresh", "private", "tree", "gossip", "windows", "own"])
 def test_other_kinds_of_jobs(fleet, name, tmp_path):
     first, changed, keys = NUMBERS, {}, {}
     if name == "tools":
@@ -155,8 +156,10 @@ def test_other_kinds_of_jobs(fleet, name, tmp_path):
             "train": {"rounds": 2},
             "evaluation": {"where": "none"},
         }
-    elif name == "tree":
-        changed = {"method": {"name": "fog", "local_steps": 20}}
+    elif name == "windows":
+        first = NUMBERS | {"data": {"name": "numbers", "windows": {"length": 2, "step": 1}}}
+    elif name in ("tree", "gossip"):
+        changed = {"method": {"name": "fog" if name == "tree" else name, "local_steps": 20}}
     else:
         changed = {"model": NUMBERS["model"] | {"input_shape": [2], "classes": 2}, "evaluation": {"where": "none"}}
         if name == "fresh":
@@ -165,7 +168,7 @@ def test_other_kinds_of_jobs(fleet, name, tmp_path):
             changed["data"] = {"name": "numbers", "local": True, "scale": "none"}
             changed["privacy"] = {"secure_aggregation": True, "dp": {"epsilon": 8, "classes": [MARKUP, "good"]}}
     with served(fleet, name, first, precision="int8" if name == "tree" else "float32") as urls:
-        labelled_rows(urls, words=name == "tools")
+        labelled_rows(urls, words=name == "tools", windows=name == "windows")
         promoted(fleet, name, first | changed, **keys)
 
 

@@ -139,6 +139,7 @@ def test_label_serve_try_roll_out_and_drain(visitor, fleet, fogctl):
     expect(visitor.card("Try it")).to_contain_text(f"gate:1 on agent-2; accuracy {number(fogctl('infer', 'gate', file)['accuracy'])}")
     visitor.open("models")
     visitor.act("Roll out", visitor.row("Versions", "gate:2"))
+    expect(visitor.row("Drift of gate", "agent-2")).to_contain_text("learning")
     card = visitor.card("serve-gate")
     expect(card).to_contain_text("0 of 200 shadowed")
     fogctl("infer", "gate", file)

@@ -16,6 +16,7 @@ from fog_agent.monitor.feedback import MOST_LABELS, Feedback
 from fog_agent.monitor.store import CapturedRow, CaptureStore
 from fog_common.errors import ConfigError
 from fog_common.wire.text import listed, printable
+from fog_learning.data.labels import word
 from fog_learning.data.table_reader import open_table
 from fog_learning.job.table_format import TableFormat
 
@@ -89,7 +90,7 @@ def _read(file: Path, classes: Sequence[str], correct: bool) -> list[tuple[str, 
         cells = {field: column.words[column.values[at]] for field, place in places.items() if (column := table.columns[place]).values[at] >= 0}
         if "label" not in cells:
             continue
-        row = cells.get("row", "").removesuffix(".0")
+        row = word(cells.get("row", ""))
         if "id" not in cells or not re.fullmatch("[0-9]{0,9}", row):
             raise ConfigError(f"{table.where(at)}: expected an id, and in `row` a whole number or nothing; no label was stored")
         given.append((table.where(at), Feedback(cells["id"], cells["label"], int(row) if row else None, cells.get("device"), correct)))

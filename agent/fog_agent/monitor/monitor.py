@@ -62,7 +62,7 @@ class Monitor:
             except FormatError as error:
                 log.warning("drift is not measured: %s", error)
         self._comparison: LabelComparison | None = None
-        self._capture, self._counted_version, self._problem = CaptureState(), 0, ""
+        self._capture, self._counted_version, self._problem = CaptureState(), -1, ""
         self._tasks: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._faults = Repeats()
 
@@ -104,13 +104,13 @@ class Monitor:
         withheld = "rating" in self._setup.withhold
         capture = replace(self._capture, judged=0, accuracy=None) if withheld or self._counted_version != serving.answering else self._capture
         compared = comparison.counts if comparison is not None and comparison.attempt == serving.attempt else None
-        return MonitorState(drift, capture if self._counted_version else None, LabelCounts() if withheld else compared)
+        return MonitorState(drift, capture if self._counted_version >= 0 else None, LabelCounts() if withheld else compared)
 
     def tick(self) -> None:
         offering, deployment = self._collect()
-        if self.store is None or not offering.answering:
+        if self.store is None:
             return
-        problem = why_no_labels(offering.signatures[offering.answering]) or self._problem
+        problem = (why_no_labels(offering.signatures[offering.answering]) if offering.answering else "") or self._problem
         try:
             self._capture = replace(self.store.state(offering.answering), problem=printable(problem, 400))
             if deployment is not None and deployment.compares and "rating" not in self._setup.withhold:

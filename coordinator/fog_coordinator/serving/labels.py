@@ -54,7 +54,7 @@ def is_due(now: float, loop: Loop, labels: FleetLabels) -> tuple[bool, str]:
     last = loop.cycles[-1] if loop.cycles else None
     drift = f"; drift on {listed(labels.drifting)}" if labels.drifting else ""
     if not labels.captures:
-        return False, f"no node that answers captures {file.model}; add it to policy.capture.models of their agents"
+        return False, f"no node reports that it captures {file.model}; check policy.capture.models of their agents"
     if new < trigger.labels:
         return False, f"waits for labels: {new} of {trigger.labels} new ones{drift}"
     if (held_out := sum(min(MOST_COMPARED, each.held_out) for each in labels.captures.values())) < file.gate.min_labels:

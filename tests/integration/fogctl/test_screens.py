@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.logs import WorkerLog
 from fog_common.wire.api.verbs import ReadJob
+from fog_common.wire.monitoring import DriftState
 from fog_coordinator.api import servers
 from fog_coordinator.placement.planner import model_of
 from fog_coordinator.serving.reports import serving_state
@@ -33,6 +34,7 @@ from fogctl.app import app
 from fogctl.verbs.doctor import Check
 from support.data_stats import Direct, odd_fleet
 from support.few import few
+from support.loops import LOOP, LoopWorld
 from support.paths import ROOT, TESTS
 from support.rollouts import RolloutWorld
 from support.serving import ServingWorld
@@ -51,6 +53,7 @@ FILES = {
 UNRECORDED = {
     "broker crl": "needs a coordinator with a CA (tests/e2e/test_tls.py)",
     "demo": "starts real processes; it prints the screen of `submit --wait`",
+    "loop demo": "starts real processes (tests/e2e/test_retraining.py)",
     "enroll": "prints random keys, in lines for a shell (tests/e2e/test_joining.py)",
     "ui": "prints a random link, and keeps running (tests/e2e/test_web_page.py)",
     "job plot": "prints the name of its picture",
@@ -171,6 +174,18 @@ def rollouts(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.type("rollout m --rollback", pace_s=1.0, code=1)
 
 
+def loops(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node drifts, labels arrive, and a person promotes the new version."""
+    terminal.client = SimClient(world := LoopWorld(monkeypatch))
+    world.report("node-2", drift=DriftState("drifting", 9, 0.4, "heat"))
+    Path("loop.yaml").write_text(json.dumps(LOOP | {"gate": {}}))
+    terminal.type("validate loop.yaml", "loop status", "loop start loop.yaml", pace_s=5.0)
+    world.labelled(100)
+    world.wait(60.0)
+    terminal.type("job status s", "loop status", "rollout m --promote", "loop stop m", pace_s=1.0)
+    terminal.type("rollout m:1 --min-labels 10", "rollout m:1 --gate labels --min-agreement 5%", code=2)
+
+
 def modules(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """A module is signed and pushed; no node trusts its key."""
     monkeypatch.setattr(Ed25519PrivateKey, "generate", lambda: Ed25519PrivateKey.from_private_bytes(bytes(32)))
@@ -226,7 +241,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("width", few([80, 120], 1, 1))
-@pytest.mark.parametrize("scene", [running, ended, asynchronous, serving, registry, modules, asking, statistics, rollouts, catalogue, local])
+@pytest.mark.parametrize("scene", [running, ended, asynchronous, serving, registry, modules, asking, statistics, rollouts, loops, catalogue, local])
 def test_screens(scene: Callable[[Terminal, pytest.MonkeyPatch], None], width: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))

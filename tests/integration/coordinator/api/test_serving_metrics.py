@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import yaml
+from msgspec.structs import replace
 
 from fog_common.telemetry.exposition import render
 from fog_common.telemetry.metrics import SERVING, Samples, parts
+from fog_common.wire.monitoring import CaptureState, DriftState, MonitorState
 from fog_coordinator.api.exporter import Exporter
+from fog_coordinator.serving.reports import serving_state
 from fog_learning.serving.inference.messages import InferRequest
 from support.panels import DEPLOY, queries
 from support.prometheus import promtool
@@ -19,7 +23,11 @@ from support.rollouts import NODES, RolloutWorld
 def scrape(world: RolloutWorld) -> Samples:
     world.wait(8.0)
     world.core.keep()
-    return Exporter(world.core).collect(world.kernel.now, connected=True, rejected={})
+    monitor = MonitorState(DriftState("steady"), CaptureState(judged=1, accuracy=1.0))  # only live workers have one
+    with mock.patch(
+        "fog_coordinator.api.exporter.serving_state", lambda *given: (state := serving_state(*given)) and replace(state, monitor=monitor)
+    ):
+        return Exporter(world.core).collect(world.kernel.now, connected=True, rejected={})
 
 
 @pytest.fixture(scope="module")

@@ -195,7 +195,7 @@ def test_the_command_lists_labels_and_erases(tmp_path, capsys):
 
     assert typed(table="ID;Label\n007;None\n7;größer\n8;3.0\n9;\n").endswith("2 accepted, 1 unknown id\n")
     assert re.match(r"2 .*line 2: .*'größer' already", typed(table="id,label\n7,3\n"))
-    assert typed("--replace", table="id,label\n7,3\n") == "0 1 accepted\n"
+    assert typed("--replace", table="id,row,label\n7,0e0,3e0\n") == "0 1 accepted\n"
     assert "expected one column `id`" in typed(table="name,label\n7,3\n")
     assert [row.label for row in node.store.rows()] == [None, "3", "None"] and "007" in typed() and "\x1b" not in typed()
     assert typed("--erase", "007").startswith("0 erased 1") and typed("--erase-all").startswith("0") and "there is none" in typed()
