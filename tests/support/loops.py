@@ -16,8 +16,8 @@ from fog_common.wire.monitoring import CaptureState, DriftState, LabelCounts, Mo
 from fog_common.wire.serving import ServingState
 from fog_coordinator.models import registrar
 from fog_learning.job.drift import Drift
+from fog_learning.serving.inference.answered import AnsweredSample
 from fog_learning.serving.inference.arrays import array_tensor
-from fog_learning.serving.inference.messages import Answered
 from support.operated import spec
 from support.serving import SIGNATURE, ServingWorld, standin_version
 
@@ -32,19 +32,17 @@ class MonitoredNode:
         (folder / "jobs/s").mkdir(parents=True, exist_ok=True)
         policy = CapturePolicy(**{"models": ("m",), "rows_per_minute": 1e6, **capture})
         self.setup = WorkerSetup("pi", "home", "edge", "main", BrokerConfig(), str(folder), "s", 1, withhold=withhold, capture=policy)
-        self.answered, self.version, self.signature, self.deployment, self.sessions = [], 1, signature, None, {}
+        self.answered, self.version, self.signature, self.deployment, self.sessions = AnsweredSample(4096), 1, signature, None, {}
         self.monitor = Monitor(self.setup, "m", Drift(every_s=every_s), 1.0, self._look, self.sessions)
         self.store = self.monitor.store
 
-    def _look(self):
-        answered, self.answered = self.answered, []
+    def _look(self, most):
+        answered, self.answered = self.answered, AnsweredSample(most, self.answered.serial)
         return answered, Offering("m", self.version, {self.version: self.signature}), self.deployment
 
     def answer(self, rows, id="", device="", tick=True):
         x = np.array(rows, np.float32)
-        self.answered.append(
-            Answered(self.version, device, id, (array_tensor(SIGNATURE.inputs[0], x),), (array_tensor(SIGNATURE.outputs[0], x[:, :3]),))
-        )
+        self.answered.offer(self.version, device, id, (array_tensor(SIGNATURE.inputs[0], x),), (array_tensor(SIGNATURE.outputs[0], x[:, :3]),))
         if tick:
             self.monitor.tick()
 

@@ -7,18 +7,20 @@ import hashlib
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import numpy as np
 from starlette.responses import Response
 
 from fog_agent.http.errors import HttpError
-from fog_agent.monitor.store import CaptureStore
 from fog_common.errors import FogError
 from fog_common.wire.serving import ServedColumn
 from fog_learning.data.served_columns import column_inputs
 from fog_learning.serving.inference.arrays import tensor_array
+
+if TYPE_CHECKING:
+    from fog_agent.monitor.store import CaptureStore
 
 MOST_VALUES: Final = 1000
 """That are listed of one input."""

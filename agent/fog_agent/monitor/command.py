@@ -13,7 +13,8 @@ from typing import Any, Final
 
 from fog_agent.monitor.config import stored_models
 from fog_agent.monitor.feedback import MOST_LABELS, Feedback
-from fog_agent.monitor.store import CapturedRow, CaptureStore
+from fog_agent.monitor.sampling import CapturedRow
+from fog_agent.monitor.store import CaptureStore
 from fog_common.errors import ConfigError
 from fog_common.wire.text import listed, printable
 from fog_learning.data.labels import word

@@ -5,12 +5,15 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import Counter
+from typing import TYPE_CHECKING
 
 from fog_agent.monitor.sampling import as_request, classes_named
-from fog_agent.monitor.store import CaptureStore
 from fog_common.wire.monitoring import MOST_COMPARED, LabelCounts
 from fog_learning.serving.inference.messages import InferTensors
 from fog_learning.serving.inference.session import ModelSession
+
+if TYPE_CHECKING:
+    from fog_agent.monitor.store import CaptureStore
 
 
 class LabelComparison:

@@ -19,6 +19,7 @@ from fog_common.program.durable import write_durably
 from fog_common.wire.monitoring import DriftState
 from fog_learning.job.drift import Drift
 from fog_learning.serving.drift import DriftDetector, DriftRecord, features_of
+from fog_learning.serving.inference.answered import MOST_ANSWERED
 from fog_learning.serving.inference.arrays import tensor_array
 
 log = logging.getLogger(__name__)
@@ -39,6 +40,8 @@ class DriftWatch:
     def __init__(self, settings: Drift, file: Path) -> None:
         """FormatError for the file of a later release."""
         self._settings, self._file, self._random = settings, file, Random()
+        self.wanted = math.ceil(1 / max(settings.every_s, 1 / MOST_ANSWERED))
+        """Requests in a second."""
         self._allowance: Allowance | None = None
         self._detectors: dict[int, DriftDetector] = {}
         try:
@@ -76,7 +79,7 @@ class DriftWatch:
             return len(rows)
         self._allowance = self._allowance or Allowance(1 / every_s, self._settings.window_rows)
         due = self._allowance.take(now, self._settings.window_rows)
-        return min(due, len(rows), math.ceil(1 / every_s) * math.ceil(len(rows) / len(rows.requests)))
+        return min(due, len(rows), self.wanted * math.ceil(len(rows) / len(rows.requests)))
 
     def _detector(self, record: DriftRecord | None = None) -> DriftDetector:
         return DriftDetector(self._settings.window_rows, self._settings.reference_windows, record)

@@ -1,6 +1,6 @@
 """The thread of a serving worker that measures drift, captures rows and takes labels.
 
-Once a second it fetches the requests that the task has answered. No request waits for it, and none of its errors reaches one.
+Once a second it fetches a sample of the requests that the task has answered. No request waits for it, and none of its errors reaches one.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ import queue
 import threading
 import time
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -24,7 +24,6 @@ from fog_agent.monitor.comparison import LabelComparison
 from fog_agent.monitor.drift import DriftWatch
 from fog_agent.monitor.feedback import Feedback, feedback_refusal, parse_feedback
 from fog_agent.monitor.sampling import AnsweredRows, Sampler
-from fog_agent.monitor.store import CaptureStore
 from fog_agent.worker.frames import WorkerSetup
 from fog_common.errors import FogError
 from fog_common.formats import FormatError
@@ -35,17 +34,20 @@ from fog_common.wire.monitoring import CaptureState, LabelCounts, MonitorState
 from fog_common.wire.serving import Deployment, ServingState
 from fog_common.wire.text import printable
 from fog_learning.job.drift import Drift
+from fog_learning.serving.inference.answered import MOST_ANSWERED, AnsweredSample
 from fog_learning.serving.inference.checks import has_rows, why_no_labels
-from fog_learning.serving.inference.messages import Answered
 from fog_learning.serving.inference.session import ModelSession
+
+if TYPE_CHECKING:
+    from fog_agent.monitor.store import CaptureStore
 
 log = logging.getLogger(__name__)
 
 TICK_S: Final = 1.0
 MOST_WAITING: Final = 32
 """Messages with labels."""
-Look = Callable[[], tuple[list[Answered], Offering, Deployment | None]]
-"""Returns the requests since the last call, and what the worker serves now."""
+Look = Callable[[int], tuple[AnsweredSample | None, Offering, Deployment | None]]
+"""Returns the result of Machine.take_answered, and what the worker serves now."""
 
 
 class Monitor:
@@ -53,7 +55,11 @@ class Monitor:
 
     def __init__(self, setup: WorkerSetup, model: str, drift: Drift, budget: float, look: Look, sessions: Mapping[int, ModelSession]) -> None:
         self._setup, self._model, self._budget, self._look, self._sessions = setup, model, budget, look, sessions
-        self.store = CaptureStore(Path(setup.state_dir), model) if model in setup.capture.models else None
+        self.store: CaptureStore | None = None
+        if model in setup.capture.models:
+            from fog_agent.monitor import store  # only such a worker pays for SQLite
+
+            self.store = store.CaptureStore(Path(setup.state_dir), model)
         self._sampler = Sampler(setup.capture.rows_per_minute)
         self._drift: DriftWatch | None = None
         if drift.enabled and "drift" not in setup.withhold:
@@ -138,21 +144,25 @@ class Monitor:
                 log.error("the monitor failed error=%s\n%s", kind, "".join(traceback.format_tb(error.__traceback__)))
 
     def _collect(self) -> tuple[Offering, Deployment | None]:
-        (answered, offering, deployment), now = self._look(), time.monotonic()
-        requests = [each for each in answered if each.version == offering.answering]
-        if requests and has_rows(signature := offering.signatures[offering.answering]):
+        now = time.monotonic()
+        wanted = max(self._drift.wanted if self._drift else 0, self._sampler.wanted(now + TICK_S) if self.store else 0)
+        answered, offering, deployment = self._look(min(MOST_ANSWERED, wanted))
+        if (
+            answered is not None
+            and (requests := answered.requests(offering.answering))
+            and has_rows(signature := offering.signatures[offering.answering])
+        ):
             rows = AnsweredRows(requests, signature)
             if self.store is not None and not why_no_labels(signature):
-                self._keep(self.store, now, rows)
+                self._keep(self.store, now, rows, answered.ids)
             if self._drift is not None:
                 self._drift.add(now, offering.answering, rows)
         return offering, deployment
 
-    def _keep(self, store: CaptureStore, now: float, rows: AnsweredRows) -> None:
+    def _keep(self, store: CaptureStore, now: float, rows: AnsweredRows, used: Iterable[tuple[str, str]]) -> None:
         ids: dict[str, list[str]] = {}
-        for request in rows.requests:
-            if request.id:
-                ids.setdefault(request.device, []).append(request.id)
+        for device, id in used:
+            ids.setdefault(device, []).append(id)
         try:
             if ids:
                 store.release_ids(ids)

@@ -9,20 +9,42 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 from random import Random
-from typing import Any
+from typing import Any, Final, Literal
 
 import numpy as np
+from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_agent.monitor.store import CapturedRow
 from fog_common.wire.serving import Signature, TensorSpec
+from fog_learning.serving.inference.answered import Answered
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array
 from fog_learning.serving.inference.checks import DTYPES, is_media
 from fog_learning.serving.inference.media import media_rows
-from fog_learning.serving.inference.messages import Answered, InferTensor, InferTensors, packed_bytes, unpacked_bytes
+from fog_learning.serving.inference.messages import InferTensor, InferTensors, packed_bytes, unpacked_bytes
 from fog_learning.serving.inference.scores import class_probabilities
 
 Array = np.ndarray[Any, Any]
+
+
+CANDIDATES: Final = 16
+"""Requests that are looked at beyond twice the rows that may be kept."""
+
+
+class CapturedRow(Struct, frozen=True):
+    key: str
+    at: float
+    """Unix time."""
+    device: str
+    id: str | None
+    """Of its request; None if that had none, or a later one has used it again."""
+    row: int | None
+    """None: the request had no other."""
+    version: int
+    answer: str
+    confidence: float
+    use: Literal["random", "held_out", "unsure"]
+    """A held-out row is a random one that never trains."""
+    label: str | None = None
 
 
 class Allowance:
@@ -31,8 +53,11 @@ class Allowance:
     def __init__(self, per_s: float, most: float) -> None:
         self.per_s, self._most, self._left, self._at = per_s, most, most, -math.inf
 
+    def left(self, now: float) -> float:
+        return min(self._most, self._left + (now - self._at) * self.per_s)
+
     def take(self, now: float, wanted: int) -> int:
-        self._left, self._at = min(self._most, self._left + (now - self._at) * self.per_s), now
+        self._left, self._at = self.left(now), now
         granted = min(wanted, int(self._left))
         self._left -= granted
         return granted
@@ -76,6 +101,10 @@ class Sampler:
         self._allowance, self._random = Allowance(rows_per_minute / 60, max(1.0, rows_per_minute)), Random(seed)
         self._chosen = 0
 
+    def wanted(self, at: float) -> int:
+        """Return how many requests it needs for a choice at that time."""
+        return CANDIDATES + 2 * int(self._allowance.left(at))
+
     def choose(self, now: float, rows: AnsweredRows) -> list[tuple[CapturedRow, InferTensors]]:
         if not (count := self._allowance.take(now, len(rows))):
             return []
@@ -84,7 +113,6 @@ class Sampler:
         confidences, kept = rows.confidences(), list[tuple[CapturedRow, InferTensors]]()
         unsure = [number for number in np.argsort(confidences)[:count].tolist() if number not in drawn]
         numbers = sorted([*drawn, *unsure[: count - len(drawn)]])
-        newest = {(each.device, each.id): each for each in rows.requests if each.id}
         for request, places in rows.by_request(numbers):
             inputs, answers = rows.inputs(request, places), classes_named(rows.signature, [*map(tensor_array, request.outputs)])
             for at, place in enumerate(places):
@@ -93,7 +121,7 @@ class Sampler:
                     key=f"row-{self._random.getrandbits(64):016x}",
                     at=time.time(),
                     device=request.device,
-                    id=request.id if newest.get((request.device, request.id)) is request else None,
+                    id=request.id or None,
                     row=place if len(answers) > 1 else None,
                     version=request.version,
                     answer=answers[place],

@@ -12,16 +12,16 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final
 
 import msgspec
 from blake3 import blake3
-from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_agent.http.request import short_id
 from fog_agent.monitor.config import CapturePolicy, store_file, stored_models
 from fog_agent.monitor.feedback import Feedback, LabelOutcome
+from fog_agent.monitor.sampling import CapturedRow
 from fog_common.errors import FogError
 from fog_common.formats import check_format
 from fog_common.wire.monitoring import MOST_JUDGED, CaptureState
@@ -65,23 +65,6 @@ _SELECTIONS: Final = {
 
 class StoreError(FogError):
     """The file cannot be used now, and is unchanged."""
-
-
-class CapturedRow(Struct, frozen=True):
-    key: str
-    at: float
-    """Unix time."""
-    device: str
-    id: str | None
-    """Of its request; None if that had none, or a later one has used it again."""
-    row: int | None
-    """None: the request had no other."""
-    version: int
-    answer: str
-    confidence: float
-    use: Literal["random", "held_out", "unsure"]
-    """A held-out row is a random one that never trains."""
-    label: str | None = None
 
 
 _FIELDS: Final = ", ".join(CapturedRow.__struct_fields__)

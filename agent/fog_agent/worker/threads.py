@@ -371,9 +371,9 @@ class Worker:
             return
         from fog_agent.monitor.monitor import Monitor
 
-        def look() -> tuple[list[Any], Offering, Deployment | None]:
+        def look(most: int) -> tuple[Any, Offering, Deployment | None]:
             with self._turn:
-                return host.take_answered(), host.offering, self.core.desired.deployment if self.core.desired else None
+                return host.take_answered(most), host.offering, self.core.desired.deployment if self.core.desired else None
 
         plan: Any = plan_of(self._prepared.job)[1]
         self.monitor = Monitor(self._setup, deployment.model, plan.drift, plan.shadow_budget, look, getattr(self._prepared.backend, "sessions", {}))

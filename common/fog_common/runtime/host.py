@@ -381,9 +381,9 @@ class Host:
     def offering(self) -> Offering:
         return self._reception.offering
 
-    def take_answered(self) -> list[Any]:
+    def take_answered(self, most: int) -> Any:
         """See Machine.take_answered."""
-        return self._reception.take_answered()
+        return self._reception.take_answered(most)
 
     @property
     def measured(self) -> dict[str, float]:

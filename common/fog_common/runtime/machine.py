@@ -380,10 +380,10 @@ class Machine(Struct, kw_only=True):
         """None unless the task serves; only then it gets the events of fog_common.runtime.requests. Pure."""
         return None
 
-    def take_answered(self) -> list[Any]:
-        """A task that serves: hand over the requests that it has answered since the last call. It keeps none before the first, and no step
-        depends on them."""
-        return []
+    def take_answered(self, most: int) -> Any:
+        """A task that serves: hand over a sample of the requests since the last call, and keep at most so many for the next. No step depends
+        on them."""
+        return None
 
     def counted(self) -> dict[str, float]:
         """A task that serves: its counters for the metrics, which only grow. Pure."""

@@ -31,8 +31,8 @@ class Serving:
             return counters
         return counters | {name: counters.get(name, 0) + count for name, count in self._task.machine.counted().items()}
 
-    def take_answered(self) -> list[Any]:
-        return [] if self._task is None else self._task.machine.take_answered()
+    def take_answered(self, most: int) -> Any:
+        return None if self._task is None else self._task.machine.take_answered(most)
 
     def deploy(self, deployment: Deployment | None) -> bool:
         """Returns whether that is news to a task."""

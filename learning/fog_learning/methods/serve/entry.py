@@ -19,9 +19,9 @@ from fog_learning.core.op import TOUCH_FLOPS
 from fog_learning.methods.serve.backlog import Admitted, Caller, RequestQueue
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.versions import NodeVersions, RunningVersion
+from fog_learning.serving.inference.answered import AnsweredSample
 from fog_learning.serving.inference.checks import is_media, request_problem
 from fog_learning.serving.inference.messages import (
-    Answered,
     InferAnswer,
     InferRefusal,
     InferReply,
@@ -35,9 +35,6 @@ from fog_learning.serving.inference.ops import ShadowResult, ShadowTrial
 COPIES: Final = 256
 COPIES_BYTES: Final = 4 << 20
 """Of requests that wait for the budget, so that a burst counts, too. A single one may be larger."""
-ANSWERED: Final = 4096
-ANSWERED_BYTES: Final = 8 << 20
-"""Of requests that wait for `take_answered`. Further ones are left out."""
 TIMES: Final = 1000
 """The p95s are of so many newest requests."""
 
@@ -171,9 +168,7 @@ class EntryTask(Machine, kw_only=True):
     """Requests or an op may still hold a version that was dropped."""
     alarm: float | None = None
     counters: dict[str, float] = field(default_factory=dict)
-    answered: list[Answered] = field(default_factory=list)
-    answered_room: int = 0
-    """Bytes."""
+    answered: AnsweredSample = field(default_factory=AnsweredSample)
 
     def step(self, event: Event, now: float) -> list[Command]:
         idle = not (self.batch or self.queue.waiting)
@@ -206,8 +201,8 @@ class EntryTask(Machine, kw_only=True):
     def counted(self) -> dict[str, float]:
         return self.counters
 
-    def take_answered(self) -> list[Answered]:
-        answered, self.answered, self.answered_room = self.answered, [], ANSWERED_BYTES
+    def take_answered(self, most: int) -> AnsweredSample:
+        answered, self.answered = self.answered, AnsweredSample(most, self.answered.serial)
         return answered
 
     def _take(self, event: Event, now: float) -> list[Command]:
@@ -371,9 +366,8 @@ class EntryTask(Machine, kw_only=True):
 
     def _answer(self, admitted: Admitted, outputs: InferTensors, began: float, now: float) -> Command:
         caller, version, queue_s, compute_s = admitted.caller, admitted.runner.version, began - admitted.came, now - began
-        if self.answered_room > 0:
-            self.answered.append(Answered(version, caller.device, caller.id, admitted.request.inputs, outputs))
-            self.answered_room -= max(admitted.size_bytes + tensor_bytes(outputs), ANSWERED_BYTES // ANSWERED)
+        if self.answered.most:
+            self.answered.offer(version, caller.device, caller.id, admitted.request.inputs, outputs)
         if admitted.request.outputs:
             by_name = {tensor.name: tensor for tensor in outputs}
             outputs = tuple(by_name[name] for name in admitted.request.outputs)

@@ -120,17 +120,6 @@ class InferRefusal(Struct, frozen=True, tag="InferRefusal", gc=False):
     digest: HashOrNone = ""
 
 
-class Answered(Struct, frozen=True, gc=False):
-    """A request with all of its outputs, for drift and capture. It never leaves the node."""
-
-    version: int
-    device: str
-    """That has asked over MQTT; '' for any other client."""
-    id: str
-    inputs: InferTensors
-    outputs: InferTensors
-
-
 InferReply = InferAnswer | InferRefusal
 MESSAGES: Final = (InferRequest, InferAnswer, InferRefusal)
 

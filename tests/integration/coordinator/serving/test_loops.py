@@ -140,10 +140,13 @@ def test_a_rollout_that_crashes_is_no_verdict_but_an_abort_is(world, crashes, ph
 def test_a_loop_that_cannot_work_is_refused_at_once(world):
     world.add_model(name="idle")
     assert "fogctl serve idle" in world.refused("loop.start", model="idle", spec=LOOP)
-    assert "this job trains lenet5" in world.refused("loop.start", model="m", spec=LOOP | {"job": LOOP["job"] | {"model": {"name": "lenet5"}}})
+    assert (
+        "this job trains lenet5"
+        in world.coordinator.request("loop.start", model="m", spec=LOOP | {"job": LOOP["job"] | {"model": {"name": "lenet5"}}}).error
+    )
     world.serve(world.add_model(name="r", signature=replace(SIGNATURE, classes=())), "serve-r")
     assert "need a classifier" in world.refused("loop.start", model="r", spec=LOOP)
-    assert "there is none" in world.refused("loop.stop", model="m")
+    assert "there is none" in world.coordinator.request("loop.stop", model="m").error
 
 
 @pytest.mark.parametrize(

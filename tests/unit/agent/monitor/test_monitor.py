@@ -4,7 +4,9 @@ import contextlib
 import json
 import re
 import sqlite3
+import threading
 import time
+from collections import Counter
 from types import SimpleNamespace
 
 import numpy as np
@@ -19,7 +21,9 @@ from fog_agent.monitor.frozen import frozen_copy
 from fog_agent.monitor.store import expire_stores
 from fog_common.wire.monitoring import LabelCounts
 from fog_common.wire.serving import Deployment, Release
+from fog_learning.serving.inference.answered import AnsweredSample
 from fog_learning.serving.inference.arrays import tensor_array
+from fog_learning.serving.inference.messages import InferTensor
 from fog_learning.serving.inference.scores import softmax
 from fog_learning.training.captured import CAPTURED
 from fog_learning.training.learner import Context
@@ -67,7 +71,7 @@ def test_half_of_the_rows_are_the_least_sure_and_count_for_no_accuracy(tmp_path)
 
 
 def test_each_kind_of_feedback_gets_its_status(node, monkeypatch):
-    node.monitor.start()
+    threading.Thread(target=lambda: [task() for task in iter(node.monitor._tasks.get, None)], daemon=True).start()  # no tick races with `answer`
 
     def sent(**body):
         status, reply = node.monitor.feedback(json.dumps({"id": 7, "label": "a"} | body).encode()).result(60)
@@ -97,6 +101,26 @@ def test_a_label_reaches_no_other_row_with_the_same_id(tmp_path):
     assert results(node, Feedback("1", "a"), Feedback("1", "b", device="cam-1"), sender="cam-2") == ["unknown_id", "accepted"]
     assert results(node, Feedback("x" * 100, "a"), Feedback("x" * 100, "c", row=1)) == ["unknown_id", "accepted"]
     assert [row.label for row in node.store.rows()] == ["c", None, None, "b"]
+
+
+def test_of_two_requests_with_one_id_in_a_second_the_newer_has_it(node):
+    node.answer([[1, 0, 0, 0]], "1", tick=False)
+    node.answer([[0, 1, 0, 0]], "1")
+    assert {row.answer: row.id for row in node.store.rows()} == {"a": None, "b": "1"}
+
+
+def test_the_sample_is_bounded_and_prefers_no_place_in_a_burst():
+    places = Counter()
+    for second in range(400):
+        sample = AnsweredSample(4, 16 * second)
+        for at in range(16):
+            sample.offer(1, "", str(at), (), ())
+        places.update(each.id for each in sample.requests(1))
+    assert places.total() == 1600 and all(80 < count < 120 for count in places.values())
+    sample = AnsweredSample(100)
+    for _ in range(10):
+        sample.offer(1, "", "", (InferTensor("x", "UINT8", (3 << 20,), bytes(3 << 20)),), ())
+    assert len(sample.requests(1)) == 2
 
 
 def test_a_full_store_keeps_its_labels_and_takes_new_rows(tmp_path):
