@@ -14,8 +14,6 @@ MOST_ANSWERED: Final = 4096
 ANSWERED_BYTES: Final = 8 << 20
 """A single request may be larger."""
 MOST_IDS: Final = 20_000
-_GOLDEN: Final = 0x9E3779B97F4A7C15
-"""2^64 over the golden ratio. Its multiples spread evenly, so sensors that always ask in one order all have their turn."""
 
 
 class Answered(Struct, frozen=True, gc=False):
@@ -42,7 +40,7 @@ class AnsweredSample(Struct):
 
     def offer(self, version: int, device: str, id: str, inputs: InferTensors, outputs: InferTensors) -> None:
         self.serial += 1
-        priority = self.serial * _GOLDEN % (1 << 64)
+        priority = _mixed(self.serial)
         if id and len(self.ids) < MOST_IDS:
             self.ids[device, id] = priority
         if priority > self.least:
@@ -56,3 +54,9 @@ class AnsweredSample(Struct):
         """Return those of a version. One whose id a newer request has used again has none."""
         own = ((priority, each) for priority, _, each in self.kept if each.version == version)
         return [each if self.ids.get((each.device, each.id)) == priority else replace(each, id="") for priority, each in own]
+
+
+def _mixed(serial: int) -> int:
+    """A distinct number without a pattern, so that sensors which always ask in one order all have their turn. The factors are SplitMix64's."""
+    value = serial * 0x9E3779B97F4A7C15 % (1 << 64)
+    return (value ^ value >> 30) * 0xBF58476D1CE4E5B9 % (1 << 64)

@@ -111,12 +111,12 @@ def test_of_two_requests_with_one_id_in_a_second_the_newer_has_it(node):
 
 def test_the_sample_is_bounded_and_prefers_no_place_in_a_burst():
     places = Counter()
-    for second in range(400):
+    for second in range(4000):
         sample = AnsweredSample(4, 16 * second)
         for at in range(16):
             sample.offer(1, "", str(at), (), ())
         places.update(each.id for each in sample.requests(1))
-    assert places.total() == 1600 and all(80 < count < 120 for count in places.values())
+    assert places.total() == 16_000 and all(900 < count < 1100 for count in places.values())
     sample = AnsweredSample(100)
     for _ in range(10):
         sample.offer(1, "", "", (InferTensor("x", "UINT8", (3 << 20,), bytes(3 << 20)),), ())
