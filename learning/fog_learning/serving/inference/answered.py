@@ -30,30 +30,30 @@ class Answered(Struct, frozen=True, gc=False):
 class AnsweredSample(Struct):
     most: int = 0
     serial: int = 0
-    kept: list[tuple[int, int, Answered]] = []
-    """A heap of (priority, bytes, request)."""
+    kept: list[tuple[int, int, int, Answered]] = []
+    """A heap of (priority, serial, bytes, request)."""
     size_bytes: int = 0
     least: int = -1
     """The highest priority that has given way."""
     ids: dict[tuple[str, str], int] = {}
-    """(device, id) -> the priority of the newest such request, kept or not."""
+    """(device, id) -> the serial of the newest such request, kept or not."""
 
     def offer(self, version: int, device: str, id: str, inputs: InferTensors, outputs: InferTensors) -> None:
         self.serial += 1
         priority = _mixed(self.serial)
         if id and len(self.ids) < MOST_IDS:
-            self.ids[device, id] = priority
+            self.ids[device, id] = self.serial
         if priority > self.least:
             self.size_bytes += (size := tensor_bytes(inputs) + tensor_bytes(outputs))
-            heapq.heappush(self.kept, (priority, size, Answered(version, device, id, inputs, outputs)))
+            heapq.heappush(self.kept, (priority, self.serial, size, Answered(version, device, id, inputs, outputs)))
             while len(self.kept) > (1 if self.size_bytes > ANSWERED_BYTES else self.most):
-                self.least, size, _ = heapq.heappop(self.kept)
+                self.least, _, size, _ = heapq.heappop(self.kept)
                 self.size_bytes -= size
 
     def requests(self, version: int) -> list[Answered]:
-        """Return those of a version. One whose id a newer request has used again has none."""
-        own = ((priority, each) for priority, _, each in self.kept if each.version == version)
-        return [each if self.ids.get((each.device, each.id)) == priority else replace(each, id="") for priority, each in own]
+        """Return those of a version, oldest first. One whose id a newer request has used again has none."""
+        own = sorted((serial, each) for _, serial, _, each in self.kept if each.version == version)
+        return [each if self.ids.get((each.device, each.id)) == serial else replace(each, id="") for serial, each in own]
 
 
 def _mixed(serial: int) -> int:

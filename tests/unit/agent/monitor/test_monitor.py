@@ -109,6 +109,12 @@ def test_of_two_requests_with_one_id_in_a_second_the_newer_has_it(node):
     assert {row.answer: row.id for row in node.store.rows()} == {"a": None, "b": "1"}
 
 
+def test_the_rows_of_one_second_are_stored_in_their_order(node):
+    for id in "abcdefgh":
+        node.answer(ROWS[:1], id, tick=id == "h")
+    assert "".join(row.id for row in node.store.rows()) == "hgfedcba"
+
+
 def test_the_sample_is_bounded_and_prefers_no_place_in_a_burst():
     places = Counter()
     for second in range(4000):
