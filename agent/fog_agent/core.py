@@ -305,7 +305,7 @@ class AgentCore:
             self._herald.announce_by(now + COALESCE_S)
 
     def on_renewed(self, profile: Profile, now: float) -> None:
-        """Announce a profile with a new certificate."""
+        """Announce a changed profile, such as one with a new certificate."""
         self.on_profile(profile)
         if self.connected:
             self._herald.announce_by(now + COALESCE_S)

@@ -111,7 +111,7 @@ def simulate(
         nodes: The number of nodes with data, in addition to one cloud node; by default as many as the job names, otherwise 4.
         name: Overrides the job's name.
         changes: Values that replace the job's, by dotted key: `{"train.lr": 0.05}`.
-        links: lan, wifi, lte, lte-cell, fog, sites, or a YAML file of links and node models.
+        links: lan, wifi, lte, lte-cell, fog, sites, mobile, or a YAML file of links and node models.
         topology: A file of all nodes with their tiers and sites, in place of `nodes`.
         faults: A file with a fault schedule.
         level: "chunk" sends frames as a live fleet does; "message" is faster for large models on many nodes.

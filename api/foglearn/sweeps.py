@@ -26,6 +26,7 @@ from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, FINISHED
 from fog_common.wire.api.verbs import FetchResult, ListJobs, ReadJob
 from fog_learning.core.registry import METHODS
 from fog_learning.data import places
+from fog_sim.links import fleet
 from fog_sim.runs.call import identity
 from fog_sim.runs.pool import ExecutorPool, RunPool
 from fog_sim.runs.runner import Runner
@@ -255,6 +256,8 @@ def _inputs(setting: SimSetting, points: Sequence[Point]) -> list[Path]:
     """Files whose change outdates the kept runs: the data, allowed modules, and every file that the jobs name."""
     modules = (find_spec(name.partition(".")[0]) for name in setting.allow_models if name.partition(".")[0].isidentifier())
     named = {setting.links, setting.topology, *_texts([spec for _, spec in points]), *(module.origin or "" for module in modules if module)}
+    if (mobility := fleet(setting.links).mobility) is not None and mobility.trace:
+        named.add(mobility.trace)
     data = {str(place) for name in {spec.get("data", {}).get("name", "") for _, spec in points} if name for place in places(name, {}, os.environ)}
     if any("learner" in spec for _, spec in points):  # it may open any data set
         data.add(os.path.expanduser(os.environ.get("FOGLEARN_DATA", "")))

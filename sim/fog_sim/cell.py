@@ -20,6 +20,7 @@ from msgspec import Struct
 
 from fog_sim.kernel import Kernel, Timer
 from fog_sim.links import CellModel, LinkModel
+from fog_sim.tracks import Track
 
 
 class Band:
@@ -104,16 +105,16 @@ class Cell:
         self.up = Band()
         self.down = Band()
 
-    def terminal(self, name: str) -> Terminal:
-        """A node; its places follow from the seed and its name."""
-        return Terminal(self, name)
+    def terminal(self, name: str, track: Track | None = None) -> Terminal:
+        """A node; without a track, its places follow from the seed and its name."""
+        return Terminal(self, name, track)
 
 
 class Terminal:
     """A node in a cell. Times that it is asked for never fall."""
 
-    def __init__(self, cell: Cell, name: str) -> None:
-        self.cell = cell
+    def __init__(self, cell: Cell, name: str, track: Track | None = None) -> None:
+        self.cell, self._track = cell, track
         self._random = random.Random(f"{name}-cell-{cell.seed}")
         self._from = self._to = self._point()
         self._left = self._arrives = 0.0
@@ -124,6 +125,8 @@ class Terminal:
 
     def place(self, now: float) -> complex:
         """Metres from the eNB to the east, and to the north as the imaginary part."""
+        if self._track is not None:
+            return self._track.place(now)
         speed = self.cell.model.speed_m_s
         if not speed:
             return self._from
@@ -131,6 +134,13 @@ class Terminal:
             self._from, self._to, self._left = self._to, self._point(), self._arrives
             self._arrives += abs(self._to - self._from) / speed
         return self._from + (self._to - self._from) * (now - self._left) / (self._arrives - self._left)
+
+    def velocity(self, now: float) -> complex:
+        """In metres per second."""
+        if self._track is not None:
+            return self._track.velocity(now)
+        self.place(now)
+        return (self._to - self._from) / (self._arrives - self._left) if self._arrives else 0j
 
     def alone(self, now: float) -> LinkModel:
         """Its link at this time if it had all resource blocks."""

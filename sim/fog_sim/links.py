@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from fog_common.config import load
 from fog_common.deprecation import old_names
@@ -168,6 +169,18 @@ class NodeModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The seconds that each op takes, in addition to the time for its FLOPs."""
 
 
+class MobilityModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Direct links that follow the nodes' positions."""
+
+    range_m: Annotated[float, Meta(gt=0, le=1e7)]
+    """Two nodes have a direct link while they are at most this many metres apart."""
+    trace: str | None = None
+    """A CSV file with the columns `time_s`, `node`, `x_m` and `y_m`, relative to the folder of this file. If it is left out, the nodes move as the
+    `cell` says."""
+    report_s: Annotated[float, Meta(ge=0.1, le=86_400)] = 5.0
+    """How often a node tells the coordinator of changed links, in seconds. It names those that it expects to last at least as long."""
+
+
 class Station(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Models of the nodes of one tier, which replace those of the fleet."""
 
@@ -203,10 +216,19 @@ class Fleet(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     spread: Annotated[float, Meta(ge=0, lt=1)] = 0.0
     """Makes the nodes differ: their speeds and link rates are multiplied by random factors between 1 - `spread` and 1 + `spread`, drawn with the
     seed. In a cell, the rates depend on the nodes' positions instead."""
+    mobility: MobilityModel | None = None
+    """Makes `d2d` a direct link between nodes that are in range of each other, in place of a broker at each site. All other messages take the nodes'
+    own links."""
 
     def __post_init__(self) -> None:
         if (self.link is None) == (self.cell is None):
             raise ValueError("link: nodes reach the broker either by a `link` each or by a `cell` that they share; give one of the two")
+        if self.mobility is not None and (self.d2d is None or self.bridge is not None):
+            raise ValueError("mobility: nodes that move need `d2d`, the link between those in range, and can have no `bridge`")
+        if self.mobility is not None and self.cell is None and self.mobility.trace is None:
+            raise ValueError("mobility: the positions come from a `cell` or from `mobility.trace`; give one of the two")
+        if self.mobility is not None and self.cell is not None and (self.cell.scheduler or self.cell.air):
+            raise ValueError("mobility: with `cell.scheduler` or `cell.air` all updates go to the base station; remove one of the two")
         if self.bridge is not None and self.d2d is None:
             raise ValueError("bridge: a bridge joins brokers of sites; set `d2d`, the link by which nodes reach theirs")
 
@@ -224,6 +246,8 @@ PRESETS: dict[str, Fleet] = {
     "fog": Fleet(link=_LTE, d2d=_WIFI, tiers={"fog": Station(link=LAN, d2d=LAN, node=NodeModel(flops=2e10, disk_bytes_s=100e6))}, spread=0.3),
     # sites with a broker of their own that is bridged over one mobile uplink; WiFi inside
     "sites": Fleet(link=_WIFI, d2d=_WIFI, bridge=_LTE, spread=0.3),
+    # pedestrians in a cell, with WiFi to those in range
+    "mobile": Fleet(cell=CellModel(radius_m=200.0, speed_m_s=1.5), d2d=_WIFI, mobility=MobilityModel(range_m=100.0)),
 }
 WIRED = LinkModel(up_bytes_s=1e9, down_bytes_s=1e9, latency_s=0.0001)
 """Link of the cloud and the coordinator to the broker, unless a file gives another."""
@@ -234,7 +258,10 @@ def fleet(name: str) -> Fleet:
     if name in PRESETS:
         return PRESETS[name]
     if Path(name).is_file():
-        return load(Path(name), Fleet)
+        read = load(Path(name), Fleet)
+        if read.mobility is None or read.mobility.trace is None:
+            return read
+        return replace(read, mobility=replace(read.mobility, trace=str(Path(name).parent / Path(read.mobility.trace).expanduser())))
     raise ConfigError(f"links {name!r}: neither a preset ({', '.join(PRESETS)}) nor a file")
 
 

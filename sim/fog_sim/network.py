@@ -21,6 +21,7 @@ from fog_common.wire.topics import ALL_SITES, BULK
 from fog_sim.faults import KEEPALIVE_S, SLOW_LATENCY_S, SLOW_RATE_BYTES_S
 from fog_sim.kernel import Kernel
 from fog_sim.lane import Lane, Port
+from fog_sim.mobility import Mobility
 
 
 class FilterTable:
@@ -140,6 +141,8 @@ class SimBroker:
         self.connections: dict[Connection, None] = {}
         self.retained: dict[int, dict[str, bytes]] = {}
         """Slashes of a topic -> topic -> payload, so that the filter of an inbox is not compared with every presence."""
+        self.mobility: Mobility | None = None
+        """With it there are no brokers at sites, and the local lanes carry the frames between nodes in range."""
         self.frames = 0
         self.lost = 0
         self.bridges: dict[str, Lane] = {}
@@ -187,6 +190,9 @@ class SimBroker:
     def publish(self, sender: Connection, topic: str, payload: bytes, qos: int, retain: bool) -> None:
         """Send a message through the sender's link, one or two brokers, and each subscriber's link, in order per connection."""
         port, packet = sender.port, _packet(topic, payload)
+        if self.mobility is not None:
+            ends = topic.split("/")[5:7] if packet.plane in ("d2d", "to") else None
+            packet = replace(packet, stays=ends is not None and self.mobility.carries(ends[1], ends[0], len(payload), self.kernel.now))
         lane, of_task = self._lane(port, packet), f"/{BULK}~" in topic
         if qos == 0 and lane.link.loss and self._random.random() < lane.link.loss:
             self.lost += 1
@@ -215,7 +221,7 @@ class SimBroker:
     def _route_inside(self, site: str, packet: Packet, retain: bool) -> None:
         """Route a message at the broker of a site."""
         for connection in self._subscribers(site, packet):
-            if connection.port.site == site:
+            if connection.port.site == site or self.mobility is not None:
                 self._deliver(connection, packet)
         if not packet.stays and site not in self.severed:
             self.bridges[site].send(self.kernel, packet.size_bytes, lambda: self._route(packet, retain, site) if self.up else None)

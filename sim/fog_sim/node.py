@@ -19,6 +19,7 @@ from fog_common.bus.base import BusEvent
 from fog_common.energy.hardware import board_of
 from fog_common.energy.model import Parts
 from fog_common.errors import WireError
+from fog_common.facts import Link
 from fog_common.files.sealed import PieceOpener, open_spool
 from fog_common.identity.roles import Keys
 from fog_common.telemetry.metrics import USES, joules
@@ -91,6 +92,18 @@ class SimNode:
     def speed(self) -> dict[str, float]:
         """Speed that a worker on this node would measure, as gauges. A simulated message costs its link's time only."""
         return Speed(self.model.flops, self.model.op_overhead_s, message_s=0.0, save_s=self.model.save_s).slowed(1 / self.slowness).gauges()
+
+    def declare(self, links: dict[str, Link]) -> None:
+        """Announce these direct links, if they are new."""
+        if links != self.profile.links:
+            self.profile = replace(self.profile, links=links)
+            self.when_awake(None, self._announce)
+
+    def _announce(self) -> None:
+        assert self.core is not None
+        rate = self.port.link.up_bytes_s
+        self.core.on_renewed(replace(self.core.profile, links=self.profile.links, bandwidth_bytes_s=rate), self.world.kernel.now)
+        self._after()
 
     def ask(self, job: str, request: InferRequest, on_reply: Callable[[InferReply | None], None]) -> None:
         """A request as over HTTP on this node. on_reply: is called once, by a later event of the kernel; with None for a closed connection."""

@@ -47,7 +47,7 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
     for version, order in enumerate(orders):
         values[Handle("weights")], arrivals = models[version], list[SlotUpdate]()
         for slot, turn, base in order:
-            numbers = {**ops.numbers, "slot": slot, "round": turn, "steps": plan.local_steps, "prox_mu": plan.prox_mu}
+            numbers = {**ops.numbers, "slot": slot, "round": turn, "steps": plan.nominal_steps, "prox_mu": plan.prox_mu}
             last, state = states.get(slot, (0, None))
             trained, measured = backend.run(ops.train, "", {"weights": models[base], **({} if state is None else {"own": state})}, numbers)
             if stateful and turn != last + 1 and (state is not None or "own" in trained):

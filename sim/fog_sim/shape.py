@@ -72,7 +72,7 @@ def uniform(nodes: int, tier: str = "edge", site: str = "home") -> list[NodePlac
 def shape_for(job: JobFile, nodes: int) -> list[NodePlace]:
     """`nodes` nodes with data, and the inner nodes of the job's topology; without a topology a flat fleet. ConfigError for `parents` that name
     only cloud-1."""
-    topology = job.topology
+    topology = job.given_topology
     if topology.parents:
         return _from_parents(topology.parents, _leaf_tier(job))
     if topology.layers:

@@ -39,6 +39,7 @@ from fog_sim.disk import SimDisk
 from fog_sim.kernel import Kernel, Wakeup
 from fog_sim.lane import Port
 from fog_sim.links import NodeModel
+from fog_sim.mobility import SENSE_S
 from fog_sim.network import Connection, SimBroker
 from fog_sim.radio.station import BaseStation
 
@@ -155,6 +156,7 @@ class SimWorker:
         self._busy = [False, False]
         """By Compute.aside."""
         self._tickets = Tickets()
+        self._sensed: object = None
         self._alarm = Wakeup(world.kernel, partial(home.when_awake, self, self._timer))
         self._alarm.set(self.core.next_timer())
 
@@ -209,8 +211,18 @@ class SimWorker:
         self._perform()
 
     def _bus_event(self, event: BusEvent) -> None:
+        self._sense()
         self.core.on_bus(self._now, event)
         self._perform()
+
+    def _sense(self) -> None:
+        """Tell the tasks of a node that moves who is in range, before they act."""
+        mobility, host, port = self.home.world.broker.mobility, self.core.host, self.home.port
+        if mobility is None or host is None or self._shared is None or not self._shared.costs.method.contacts:
+            return
+        if (state := (self._now // SENSE_S, host.table.view, list(host.rounds()))) != self._sensed:
+            self._sensed = state
+            host.on_nearby(self._now, mobility.contacts(self.home.name, self._now), (port.local or port).link.facts())
 
     def _timer(self) -> None:
         self.core.on_timer(self._now)
@@ -332,6 +344,7 @@ class SimWorker:
 
     def _op_done(self, compute: Compute, outputs: dict[str, Any], numbers: dict[str, float], seconds: float) -> None:
         self._busy[compute.aside] = False
+        self._sense()
         self.core.on_ran(self._now, compute, outputs, numbers, seconds)
         self._perform()
 

@@ -7,6 +7,7 @@ import json
 import random
 import zlib
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final, TextIO
 
 import msgspec
@@ -34,6 +35,7 @@ from fog_sim.garbage import rare_collections
 from fog_sim.kernel import Kernel
 from fog_sim.lane import Lane, Port
 from fog_sim.links import WIRED, CellModel, Fleet, LinkModel, NodeModel, Station
+from fog_sim.mobility import Mobility
 from fog_sim.network import SimBroker
 from fog_sim.node import SimNode
 from fog_sim.radio.modes import asking
@@ -94,6 +96,9 @@ class Simulation:
         cloud = Profile(tier="cloud", site="cloud", cores=8, memory_bytes=16 << 30, memory_free_bytes=16 << 30, torch=True, onnx=True)
         self._add("cloud-1", cloud, fleet.cloud, Port(fleet.cloud_link or WIRED))
         where = [NodePlace(place.name, *tiers(index)) for index, place in enumerate(uniform(nodes))] if isinstance(nodes, int) else nodes
+        if fleet.mobility is not None:
+            self.broker.mobility = Mobility(fleet.mobility, [place.name for place in where if place.tier in ("thing", "edge")])
+            self.kernel.at(0.0, partial(self._report_links, self.broker.mobility))
         with rare_collections(len(where)):
             for place in where:
                 self._place(place, rng)
@@ -108,7 +113,11 @@ class Simulation:
         own = fleet.tiers.get(place.tier, Station())  # type: ignore[call-overload]
         link, d2d = own.link or fleet.link, own.d2d or fleet.d2d
         local = _scaled(d2d, drawn) if d2d is not None and place.site != CLOUD_SITE else None
-        port = Port(_scaled(link, drawn) if link is not None else self._cell.terminal(place.name), local, place.site)
+        mobility = self.broker.mobility
+        track = mobility.tracks.get(place.name) if mobility is not None else None
+        port = Port(_scaled(link, drawn) if link is not None else self._cell.terminal(place.name, track), local, place.site)
+        if mobility is not None and local is not None:
+            mobility.add(place.name, port.terminal, local)
         profile = Profile(
             tier=place.tier,
             site=place.site,
@@ -131,6 +140,11 @@ class Simulation:
             self, name, replace(profile, privacy="simulated"), model, port, seed=self.seed, limits=self._limits, chunk_bytes=self._chunk_bytes
         )
         self.nodes[name].keys = keys
+
+    def _report_links(self, mobility: Mobility) -> None:
+        for name, node in self.nodes.items():
+            node.declare(mobility.links(name, self.kernel.now))
+        self.kernel.after(mobility.model.report_s, partial(self._report_links, mobility))
 
     def _keys(self, name: str, kind: HolderKind) -> Keys | None:
         if not self._sealed:
@@ -178,6 +192,10 @@ class Simulation:
 
     def submit(self, spec: dict[str, Any], after_s: float = START_S) -> str:
         """Wait for after_s, then submit a job file; returns the job's id. ConfigError with the coordinator's answer."""
+        if self.links.mobility is not None and spec.get("compression") and spec["method"].get("name") == "gossip":
+            raise ConfigError(
+                "compression: compressed gossip needs the same neighbours in every round; remove the section, or `mobility` from the links"
+            )
         with rare_collections(len(self.nodes)):
             self.kernel.run(self.kernel.now + after_s)
             reply = self.coordinator.request("job.submit", spec=spec if self.station is None else asking(spec, self._cell.model))

@@ -295,3 +295,15 @@ def test_a_simulation_and_the_demo_open_the_page(browser, tmp_path, words):
         assert zipfile.is_zipfile(download.value.path())
         visitor.context.close()
     assert visitor.faults == []
+
+
+@pytest.mark.slow
+def test_a_job_shows_what_each_node_has_gained(browser, tmp_path):
+    (file := tmp_path / "job.yaml").write_text(JOB + "train: {rounds: 2}\ncontributions: shapley\n")
+    with started("sim", file, "--ui") as run:
+        visitor = Visitor(browser, run["ui_link"])
+        visitor.open("jobs/digits")
+        for each in run["contributions"]["nodes"]:
+            expect(visitor.row("Each node's share", each["node"])).to_contain_text(f"{100 * each['share']:.0f} %")
+        visitor.context.close()
+    assert visitor.faults == []

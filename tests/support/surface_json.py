@@ -165,6 +165,8 @@ def training(operator: Operator) -> None:
     operator.type("job result digits", "job logs digits", "job logs digits --node node-1")
     file = {*value_keys(json.loads(Path("digits.json").read_text())), *type_keys(kinds.type_info(JobResult))}
     operator.add("JOB.json", {key for key in file if not re.match(r"status\.\w+\W", key)})
+    operator.type("submit digits.yaml --name valued --set contributions=shapley --wait", deep=False)
+    operator.type("job contributions valued")
     operator.type("submit digits.yaml --name long --set train.rounds=1000")
     world.until(lambda: len(world.status("long")["history"]) >= 2)
     operator.type("top --once", like=Top)

@@ -21,11 +21,12 @@ its commands; last, unreachable values are swept.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from msgspec.structs import replace
 
+from fog_common.facts import NodeLink
 from fog_common.runtime.barrier import Barrier
 from fog_common.runtime.checkpoint_index import CheckpointIndex
 from fog_common.runtime.checkpoints import Program, Record
@@ -35,7 +36,7 @@ from fog_common.runtime.effects import Compute, Effect, Persist, Raised
 from fog_common.runtime.faults import Faults
 from fog_common.runtime.host_state import HostState
 from fog_common.runtime.inbound import Inbound
-from fog_common.runtime.machine import Blob, Failed, Machine, Numbers, Peer, Ran, Ref, Woke
+from fog_common.runtime.machine import Blob, Failed, Machine, Nearby, Numbers, Peer, Ran, Ref, Woke
 from fog_common.runtime.outbound import Outbound
 from fog_common.runtime.outbox import Outbox
 from fog_common.runtime.placement_table import Table
@@ -189,6 +190,14 @@ class Host:
         self._barrier.flush(now)
         if self._reception.dismiss():
             self._pump(now)
+
+    def on_nearby(self, now: float, nodes: Mapping[str, float], link: NodeLink) -> None:
+        """This node moves. nodes: those in its range, itself included -> seconds for which each is expected to stay so."""
+        hosted = self._hosted
+        seconds = {peer.task: nodes[peer.node] for peer in hosted.table.live() if peer.node in nodes}
+        for name, task in hosted.tasks.items():
+            hosted.post(name, Nearby({other: left for other, left in seconds.items() if other != name}, task.job_now(now), link))
+        self._pump(now)
 
     def on_history_seen(self, seen: int) -> None:
         """The coordinator has the rounds up to `seen` durably; reports continue with the next ones."""

@@ -26,6 +26,7 @@ from typing import Annotated, Any, Final, Literal, Self
 
 from msgspec import Meta, Struct
 
+from fog_common.facts import NodeLink
 from fog_common.runtime.peers import Peer as Peer  # noqa: PLC0414 - machines import all from here
 from fog_common.runtime.requests import Deployed, Dismissed, Offering, Requested, Respond
 from fog_common.runtime.slots import Slots
@@ -158,7 +159,28 @@ class Rewound(Struct, frozen=True, tag="Rewound"):
     """That of the Rewind, which the state does not know; '' after a crash or a move."""
 
 
-Event = Started | Delivered | Ran | Failed | Woke | Joined | Left | Rewound | Deployed | Requested | Dismissed
+class Regrouped(Struct, frozen=True, tag="Regrouped"):
+    """Only in a job whose tree may change: the tasks have these parents from now on. It also follows each Started and Rewound.
+
+    tree: rises with each change. tasks: all that the table names, live or not.
+    """
+
+    tree: int
+    tasks: tuple[Peer, ...] = ()
+
+
+class Nearby(Struct, frozen=True, tag="Nearby"):
+    """Only on nodes that move, in a method with `contacts`: the tasks that this node reaches directly now."""
+
+    seconds: dict[str, float]
+    """Task -> how long the contact is expected to last."""
+    at: float = 0.0
+    """Job time."""
+    link: NodeLink = NodeLink()
+    """The node's interface to them."""
+
+
+Event = Started | Delivered | Ran | Failed | Woke | Joined | Left | Rewound | Regrouped | Nearby | Deployed | Requested | Dismissed
 
 # -- commands ------------------------------------------------------------------------------
 

@@ -7,8 +7,8 @@
 3. drop tasks that are not this node's any more, and letters with rows whose owners have withdrawn their consent: before step 4, or they would be
    offered under the new view;
 4. stamp letters with the new view;
-5. give running tasks `Left` for all that are gone, then `Joined` for all that have come: before step 7, so that a message of a new
-   instance never comes before its `Joined`;
+5. give running tasks `Regrouped` for a new tree, `Left` for all that are gone, then `Joined` for all that have come: before step 7, so that a
+   message of a new instance never comes before its `Joined`;
 6. open tasks that are new here, from a Save of this disk, of another node, or from the beginning;
 7. send again: kept messages to new instances, refused letters, messages that silent tasks missed;
 8. copy the newest Saves again whose copies are not confirmed, or whose buddy changed;
@@ -21,11 +21,13 @@ The host then takes letters that waited for this view (fog_common.runtime.inboun
 
 from __future__ import annotations
 
+from msgspec import UNSET
+
 from fog_common.runtime.barrier import Barrier
 from fog_common.runtime.checkpoints import Record
 from fog_common.runtime.effects import Listen
 from fog_common.runtime.host_state import HostState
-from fog_common.runtime.machine import Finish, Joined, Left, Peer, Rewound, Started
+from fog_common.runtime.machine import Finish, Joined, Left, Peer, Regrouped, Rewound, Started
 from fog_common.runtime.outbound import Outbound
 from fog_common.runtime.placement_table import Table
 from fog_common.runtime.spool import Spool
@@ -67,6 +69,8 @@ class Placer:
         running = sorted(hosted.tasks)
         for name in running:
             hosted.tasks[name].peer = peers[name]
+            if new.tree != old.placement.tree:
+                self._tell_tree(name)
         self._tell(running, gone, come)
         for peer in new.tasks:
             if hosted.table.mine(peer.task) and peer.task not in hosted.tasks:
@@ -113,6 +117,11 @@ class Placer:
             for peer in come:
                 if peer.task != name:
                     hosted.post(name, Joined(peer, table.view))
+
+    def _tell_tree(self, name: str) -> None:
+        table = self._hosted.table.placement
+        if table.tree is not UNSET:
+            self._hosted.post(name, Regrouped(table.tree, table.tasks))
 
     def _copy_anew(self, now: float, old: Table, fell_back: bool) -> None:
         hosted = self._hosted
@@ -241,6 +250,7 @@ class Placer:
             hosted.copies.wait(record)
         if record is None or not begun:
             hosted.post(name, Started(hosted.table.live()))
+            self._tell_tree(name)
             hosted.welcome(name)
             return
         pages = [content for page in record.spooled if (content := hosted.refs.blobs.get(page.digest)) is not None]
@@ -251,6 +261,7 @@ class Placer:
             self.go_back(now, task)
             return
         hosted.post(name, Rewound(record.label, hosted.table.live(), before.back.why if before and before.back else ""))
+        self._tell_tree(name)
         hosted.count("restored_total")
         hosted.welcome(name)
 

@@ -270,6 +270,8 @@ class Placement(Struct, frozen=True):
     """Newest view that all nodes of the job are told; None: `view`."""
     views: Annotated[dict[Word, Whole], Meta(max_length=MANY)] = {}
     """Node -> view of its table, where that is newer than `base_view`."""
+    tree: Whole | UnsetType = UNSET
+    """In a job whose tree may change while it runs: the view in which the present one was formed."""
 
     def __post_init__(self) -> None:
         names = {name for peer in self.tasks for name in (peer.task, peer.role, peer.node, peer.site, peer.tier, peer.parent)}

@@ -81,7 +81,7 @@ def _applied(job: DesiredJob, old: Placement) -> Placement:
         rows = (*old.tasks, *(msgspec.convert({name: value for name, value in row.items() if value is not None}, Peer) for row in fields))
         if not all(0 <= first < end <= len(rows) for first, end in change.order) or sum(end - first for first, end in change.order) > len(rows):
             raise ValueError("it names rows that it does not have")
-        table = msgspec.structs.asdict(job.placement)
+        table = {name: value for name, value in msgspec.structs.asdict(job.placement).items() if value is not UNSET}
         table["tasks"] = [peer for first, end in change.order for peer in rows[first:end]]
         for name in _MAPS:
             table[name] = {key: value for key, value in (getattr(old, name) | change.maps.get(name, {})).items() if value is not None}

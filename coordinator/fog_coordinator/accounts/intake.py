@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import RoundRecord
@@ -103,6 +104,9 @@ class Intake:
         if rows:
             job.adopted_round = 0
             self._fleet_state.write_soon(now, job)
+            if job.tree is not UNSET:
+                entry.round_closed = True
+                self._fleet_state.touch(now, job, "")
 
     def _without_obsolete(self, node: Node, beat: Heartbeat) -> Heartbeat:
         """The heartbeat without workers of removed jobs. A node that has none and has applied its Desired has deleted their files."""

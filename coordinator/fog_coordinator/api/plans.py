@@ -18,6 +18,7 @@ from fog_coordinator.core import Core
 from fog_coordinator.lifecycle import admission
 from fog_coordinator.lifecycle.pinning import pin
 from fog_coordinator.placement import choice, planner
+from fog_coordinator.placement.auto_tree import explain_tree
 from fog_coordinator.placement.consent import rows_stay
 from fog_coordinator.placement.cost import compute_s
 from fog_coordinator.placement.disk import disk_need
@@ -39,6 +40,7 @@ from fog_learning.core.registry import resolve_method
 from fog_learning.data.known import known_value_bytes
 from fog_learning.job.place import Place
 from fog_learning.job.sections import JobFile, Placing
+from fog_learning.protocols.rounds.local_steps import steps_in
 
 
 def planned_codecs(job: Job, file: JobFile, registry: Registry) -> tuple[str, ...]:
@@ -82,7 +84,7 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
         name=file.name,
         method=method.name,
         objective=(file.placement or Placing()).objective,
-        automatic=planner.is_automatic(file),
+        automatic=planner.is_automatic(file) or file.topology == "auto",
         rounds=job.rounds,
         tasks=tuple(PlannedTask(task=seat.task, role=seat.role, node=seat.node, tier=seat.tier, site=seat.site) for seat in job.seats),
         choice=None if job.plan is None else plan_body(job.plan, job.rounds),
@@ -98,6 +100,7 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
         memory_bytes=dict(job.needs),
         checkpoint_bytes=disk_need(job).checkpoints,
         waiting_bytes=disk_need(job).updates,
+        tree=explain_tree(job, file, core.registry),
     )
 
 
@@ -124,6 +127,8 @@ def _note(job: Job) -> str:
     if job.serves:
         more = "" if job.serving is not None else " and room for two versions, whose size is known after the export"
         return f"serves {job.spec['model']['registry']} until it is stopped; each node keeps {job.serving_bytes() / 1e6:.0f} MB for it{more}"
+    if job.spec.get("topology") == "auto":
+        return "the tree is chosen from the links"
     return "" if job.plan is not None else f"the costs of {job.method} on this model are not known here: tasks are placed by tier"
 
 
@@ -179,7 +184,12 @@ def measure(job: Job, history: History, sums: Mapping[int, RoundSums] = {}) -> M
     if len(rounds) < 2 or job.plan is None:
         return None
     first, last = rounds[1 if len(rounds) > 3 else 0], rounds[-1]  # the first evaluation loads its rows during the second round
-    steps = job.plan.round_steps * (last.record.round - first.record.round)
+    usual = job.plan.round_steps
+
+    def between(start: int, end: int) -> int:
+        return usual * (end - start) + sum(steps_in(each.record, usual) - usual for each in rounds if start < each.record.round <= end)
+
+    steps = between(first.record.round, last.record.round)
     if steps <= 0:
         return None
     sent: float | None = None
@@ -187,7 +197,7 @@ def measure(job: Job, history: History, sums: Mapping[int, RoundSums] = {}) -> M
     seconds = (last.record.closed_at - first.record.closed_at) / steps
     known = [number for number, each in sums.items() if each.counted != "pending"]
     if len(known) > 1:
-        start, end, counted = sums[known[0]], sums[known[-1]], job.plan.round_steps * (known[-1] - known[0])
+        start, end, counted = sums[known[0]], sums[known[-1]], between(known[0], known[-1])
         sent = (end.bytes - start.bytes) / counted
         if start.joules is not None and end.joules is not None and last.record.closed_at:
             joules = (end.joules - start.joules) / counted + (energy(job).idle or 0.0) / last.record.closed_at * seconds

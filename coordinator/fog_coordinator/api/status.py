@@ -22,6 +22,7 @@ from fog_coordinator.accounts import budgets
 from fog_coordinator.accounts.idle import idle_lines
 from fog_coordinator.accounts.privacy import job_privacy
 from fog_coordinator.api import plans
+from fog_coordinator.api.contributions import contributions
 from fog_coordinator.api.headline import absent_metrics, figures
 from fog_coordinator.api.nodes import ago
 from fog_coordinator.api.row_movement import rows_moved
@@ -43,7 +44,7 @@ from fog_learning.core.evaluation_sums import credible
 from fog_learning.core.job_checks.privacy import few_nodes_warning
 from fog_learning.core.job_checks.unused_keys import warnings_of_tasks
 from fog_learning.core.job_metrics import COUNTED_ROUND
-from fog_learning.core.source_contributions import without_parts
+from fog_learning.core.source_contributions import GAIN, by_slot, without_parts
 from fog_learning.job.sections import Budgets
 
 
@@ -135,6 +136,7 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         step_bytes=_step_bytes(core, job),
         plan=plans.report(job, entry.history, sums),
         sources=sources(entry),
+        contributions=contributions(core, entry),
         slots=owners,
         by_node=node_ratings(entry, owners),
         own_models=own_models(job),
@@ -294,7 +296,7 @@ def _task(core: Core, job: Job, seat: Seat, last_round: int) -> TaskShown:
 def _page(rounds: list[ClosedRound]) -> list[ClosedRound]:
     """The first of these rounds that fit into one reply."""
     first = rounds[:MAX_ROUNDS]
-    return first[: bisect_right(list(accumulate(len(item.record.order) for item in first)), MAX_ORDER)]
+    return first[: bisect_right(list(accumulate(len(item.record.order) + len(by_slot(item.record.numbers, GAIN)) for item in first)), MAX_ORDER)]
 
 
 def _round(item: ClosedRound, sums: RoundSums, figures: tuple[Figure, ...], slots: dict[int, str]) -> RoundShown:
@@ -310,6 +312,7 @@ def _round(item: ClosedRound, sums: RoundSums, figures: tuple[Figure, ...], slot
         order=record.order,
         numbers={**dict.fromkeys((figure.name for figure in figures), None), **without_parts(record.numbers)},
         evaluated_peer=evaluated_peer(record, slots),
+        gains=tuple(sorted(by_slot(record.numbers, GAIN).items())) or UNSET,
     )
 
 

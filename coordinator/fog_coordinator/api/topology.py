@@ -24,17 +24,22 @@ def of_job(core: Core, job: Job) -> list[TreeEntry]:
     """One entry per task, parents before children; before the job is placed as it would be placed now."""
     if job.seats:
         notes = status.notes(core, job)
-        return [replace(entry, note=notes[entry.id]) for entry in _entries(core, job.seats)]
+        return [replace(entry, note=notes[entry.id]) for entry in of_seats(core, job.seats)]
     entry = core.book[job.id]
     return of_file(core, entry.file, entry.method, job.roster)
 
 
-def of_file(core: Core, file: JobFile, method: Method, slots: Sequence[str] = ()) -> list[TreeEntry]:
+def tried(core: Core, file: JobFile, method: Method, slots: Sequence[str] = ()) -> Job:
     """As it would be placed now, if no other job were there. slots: nodes that the job has already. Refused, with the reason, if it cannot be."""
     job = trial(file, method, core.registry, slots)
     if not job.seats:
         raise Refused(f"it could not run now: {job.why}")
-    return _entries(core, job.seats)
+    return job
+
+
+def of_file(core: Core, file: JobFile, method: Method, slots: Sequence[str] = ()) -> list[TreeEntry]:
+    """The entries of `tried`."""
+    return of_seats(core, tried(core, file, method, slots).seats)
 
 
 def of_fleet(core: Core) -> list[TreeEntry]:
@@ -58,7 +63,7 @@ def of_fleet(core: Core) -> list[TreeEntry]:
     return _ordered(entries)
 
 
-def _entries(core: Core, seats: list[Seat]) -> list[TreeEntry]:
+def of_seats(core: Core, seats: list[Seat]) -> list[TreeEntry]:
     known = {node.node: node for node in core.registry}
     tasks = {seat.task for seat in seats}
     entries = []

@@ -78,6 +78,7 @@ from fog_coordinator.api.usage import by_node
 from fog_coordinator.core import Core
 from fog_coordinator.files.uploads import FilePeer
 from fog_coordinator.models.card import card
+from fog_coordinator.placement.auto_tree import explain_tree
 from fog_coordinator.state import audit
 from fog_coordinator.state.effects import ShareResult
 from fog_coordinator.state.jobs import Job
@@ -432,17 +433,21 @@ def _tree(core: Core, now: float, question: ReadTree) -> TreeReply:
     if question.job and question.spec is not None:
         raise ConfigError("spec: either a job or a job file, not both")
     entries: list[TreeEntry] = []
+    why: tuple[str, ...] = ()
     if question.spec is not None:
         file, method = core.check(question.spec)
-        name, entries = file.name, topology.of_file(core, file, method)
+        job = topology.tried(core, file, method)
+        name, entries, why = file.name, topology.of_seats(core, job.seats), explain_tree(job, file, core.registry)
     elif question.job:
         job = _job(core, question.job)
         name = job.id
         if job.seats or job.state not in ENDED:
             entries = topology.of_job(core, job)
+        if job.seats and job.state not in ENDED:
+            why = explain_tree(job, core.book[name].file, core.registry)
     else:
         name, entries = "", topology.of_fleet(core)
-    return TreeReply(now=now, job=name, nodes=tuple(entries), usage=by_node(core, _job(core, name)) if question.job else {})
+    return TreeReply(now=now, job=name, nodes=tuple(entries), usage=by_node(core, _job(core, name)) if question.job else {}, explanation=why)
 
 
 def _job(core: Core, name: str) -> Job:

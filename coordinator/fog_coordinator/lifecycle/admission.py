@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from fog_common.wire.api.states import PREPARING, QUEUED, WAITING
 from fog_common.wire.text import listed
 from fog_coordinator.placement import choice, planner, simple, tree
+from fog_coordinator.placement.auto_tree import first_tree
 from fog_coordinator.placement.eligible import (
     TaskNeeds,
     barred,
@@ -37,6 +38,7 @@ from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import Rules
 from fog_coordinator.state.seats import Seat
 from fog_coordinator.state.troubles import merged
+from fog_learning.core.job_checks.adaptive import too_many_to_value
 from fog_learning.core.method import Method
 from fog_learning.core.registry import rounds_of
 from fog_learning.job.sections import JobFile, job_spec
@@ -150,8 +152,10 @@ def place(job: Job, file: JobFile, method: Method, registry: Registry, taken: Ma
     if why := ungrouped(file, job.roster, known):
         job.roster = []  # nodes that join may fill the group
         return WAITING, why
+    if file.contributions and (why := too_many_to_value(file, len(job.roster))):
+        return WAITING, f"contributions: {why}"
     tasks, needs = free_tasks(file, method), role_needs(file, method)
-    named = tree.named_root(file.topology, known)
+    named = tree.named_root(file.given_topology, known)
     layers = [role for role in method.roles if role.bound == "tree"]
     if why := _unfit_root(job, file, method, known, taken, named):
         return WAITING, why
@@ -187,7 +191,7 @@ def place(job: Job, file: JobFile, method: Method, registry: Registry, taken: Ma
     seats = simple.seats(method, tasks, job.roster, known, chosen.nodes)
     for seat in seats:
         seat.model = UNSET if seat.movable else groups[seat.node] or UNSET
-    if layers:
+    if layers and file.topology != "auto":
         root = next((seat for seat in seats if seat.role == method.root), None)
         need = worker_bytes(needs.get(role.name, 0) for role in layers)
         heads = TaskNeeds(layers[0].name, "tree", need, where_of(file, layers[0].name))
@@ -200,6 +204,8 @@ def place(job: Job, file: JobFile, method: Method, registry: Registry, taken: Ma
     job.needs = {**needs, **(chosen.plan.memory if chosen.plan is not None else {})}
     mark_heirs(seats, file, method)
     job.seats = seats
+    if file.topology == "auto":
+        first_tree(job, file, registry, taken)
     return PREPARING, ""
 
 
@@ -257,10 +263,10 @@ def _branches(
     against = {name: refusals(node, asked[name], job, taken) for name, node in known.items()}
     fit = [name for name, reasons in against.items() if not reasons]
     limits = {name: most for name in fit if (most := most_alike(known[name], others.get(name, ()), task.need)) is not None}
-    branches = tree.plan(file.topology, job.roster, known, fit, root, limits)
+    branches = tree.plan(file.given_topology, job.roster, known, fit, root, limits)
     if busy := [head.node for head in branches.heads if head.node in taken]:
         return QUEUED, _busy(busy, taken), branches
-    if file.topology.parents:
+    if file.given_topology.parents:
         unfit = {head.node: against.get(head.node) or refusals(known.get(head.node), task, job, taken) for head in branches.heads}
         why = merged((name, reason.text) for name, reasons in unfit.items() for reason in reasons)
         return (WAITING, f"topology.parents: {'; '.join(why)}", branches) if why else (PREPARING, "", branches)

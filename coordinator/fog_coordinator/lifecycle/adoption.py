@@ -403,6 +403,9 @@ def seat_tasks(now: float, job: Job, table: DesiredJob, file: JobFile, method: M
     nodes = {peer.slot: peer.node for peer in told.tasks if peer.slot >= 0}
     job.roster = [nodes[slot] for slot in sorted(nodes)]
     job.view, job.buddies, job.terms, job.stop = told.view, dict(told.buddies), dict(told.terms), told.stop
+    job.tree = told.tree
+    for seat in job.seats if told.tree is not UNSET else ():
+        seat.stateful &= seat.bound != "tree"  # as in auto_tree.seat_tree
     job.ingress, job.ingress_told, job.inputs = dict(told.ingress), dict(told.ingress), table.inputs
     job.note_workers()
 

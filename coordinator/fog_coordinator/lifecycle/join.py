@@ -75,12 +75,14 @@ def join(entry: Entry, newcomer: Node, free: list[int], registry: Registry) -> s
     else:
         return ""
     job.watching = [name for name in job.watching if name != newcomer.node]
-    above = file.topology.parents.get(newcomer.node, "")
+    above = file.given_topology.parents.get(newcomer.node, "")
     head = next((seat.task for seat in job.seating.in_order(job.seating.on(above)) if seat.home[0]), "")
     if not any(role.bound == "tree" for role in method.roles):
         head = job.root
     for seat in seats:
         take_over(job, seat, newcomer, registry)
-        if seat.task != job.root:
+        if job.tree is not UNSET:  # only a new tree changes a parent
+            seat.parent = seat.parent or job.root
+        elif seat.task != job.root:
             seat.parent = head or tree.cluster_of(job, newcomer.profile.site, newcomer.profile.tier, job.root)
     return text

@@ -107,7 +107,7 @@ def learner_blocks(job: Job, file: JobFile, registry: Registry) -> tuple[BlockRe
     if not (reports := _reports(job, registry)):
         return ()
     slowest = max(reports, key=lambda name: reports[name].costs.round_s)
-    node, examples = registry.get(slowest), file.train.batch_size * StarSettings().local_steps
+    node, examples = registry.get(slowest), file.train.batch_size * StarSettings().nominal_steps
     flops = reports[slowest].costs.round_s * Place(slowest, node.facts if node is not None else None).flops / TRAIN / examples
     return (BlockReport("learner", (), (), _usual(reports).shared.size_bytes // 4, int(min(LARGEST, flops))),)
 

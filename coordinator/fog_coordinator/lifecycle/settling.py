@@ -15,6 +15,7 @@ from fog_coordinator.lifecycle.frozen import agree_on_base
 from fog_coordinator.lifecycle.pausing import go_on
 from fog_coordinator.lifecycle.preflight import deserted, missing, preflight
 from fog_coordinator.lifecycle.privacy import privacy_problems
+from fog_coordinator.lifecycle.regrouping import regroup
 from fog_coordinator.lifecycle.replan import replan
 from fog_coordinator.lifecycle.vocabulary import encoded_inputs, note_layout
 from fog_coordinator.moves.moves import place_root_elsewhere
@@ -49,6 +50,9 @@ class Settling:
         if job.state not in PLACED or fleet_state.desk.is_behind(job) or (job.state == PREPARING and not self._preflight(now, entry)):
             entry.unsettled = None
             return
+        if entry.round_closed:
+            entry.round_closed = False
+            regroup(now, entry, fleet_state)
         seats = job.seating.in_order([*entry.watched, *(seat for node in nodes for seat in job.seating.on(node))])
         note_scales(job, fleet_state.registry, {seat.node for seat in seats})
         if job.state == RUNNING and not job.serves and (why := deserted(job, self._fleet_state.registry)):

@@ -69,7 +69,11 @@ class Excerpts:
     def _unchanged(self, before: Excerpts) -> dict[str, Excerpt]:
         """Node -> its earlier table, if that is still true. A view that was raised without a change of a row is meant for all nodes."""
         old, new = before.whole, self.whole
-        if not old.view or (old.root, old.stop, old.ingress, old.terms, old.places) != (new.root, new.stop, new.ingress, new.terms, new.places):
+        if (
+            not old.view
+            or old.tree != new.tree
+            or (old.root, old.stop, old.ingress, old.terms, old.places) != (new.root, new.stop, new.ingress, new.terms, new.places)
+        ):
             return {}
         was, now = before._entries(), self._entries()
         changed = {group for peer, *_ in was - now for group in before._contacts.groups_of(peer)}

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from msgspec import UNSET
+
 from fog_common.wire.api.states import OFFLINE, RUNNING
 from fog_common.wire.projects import STRATEGY_BARRED
 from fog_coordinator.lifecycle.consistency import misfit
@@ -89,8 +91,8 @@ def place_root_elsewhere(job: Job, registry: Registry, busy: Mapping[str, str]) 
 
 
 def _rehome(job: Job, seat: Seat) -> list[str]:
-    """Give a node with data that is at another site now a parent there, unless the job names its parent."""
-    if not any(other.home[0] for other in job.seats) or (job.spec.get("topology") or {}).get("parents"):
+    """Give a node with data that is at another site now a parent there, unless the job names its parent or forms its own tree."""
+    if not any(other.home[0] for other in job.seats) or job.tree is not UNSET or tree.given(job).parents:
         return []
     before, seat.parent = seat.parent, ""
     seat.parent = tree.cluster_of(job, seat.site, seat.tier, job.root)

@@ -14,7 +14,7 @@ import itertools
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from msgspec import Struct
+from msgspec import Struct, convert
 
 from fog_common.ids import CLOUD_SITE, TIERS
 from fog_coordinator.state.jobs import Job
@@ -273,9 +273,15 @@ def grow(seats: list[Seat], roles: Sequence[Role], tree: Tree, nodes: Mapping[st
     return sorted(seats, key=lambda seat: (seat.slot, seat.role))
 
 
+def given(job: Job) -> Topology:
+    """As JobFile.given_topology."""
+    section = job.spec.get("topology")
+    return convert(section, Topology) if isinstance(section, dict) else Topology()
+
+
 def heads_with_data(job: Job) -> str:
     """A sentence about nodes that the job names by their tier as heads, and that its `nodes.select` gives data too; '' without any."""
-    named = {layer.get("on") for layer in job.spec.get("topology", {}).get("layers") or ()}
+    named = {layer.on for layer in given(job).layers or ()}
     owners = {seat.node: seat.tier for seat in job.seats if seat.slot >= 0}
     heads = {seat.node: seat.tier for seat in job.seats if seat.bound == "tree" and seat.tier in named and seat.node in owners}
     if not heads:

@@ -14,8 +14,8 @@ from fog_common.runtime.slots import Slots
 from fog_common.wire.types import Finite, Whole
 from fog_coordinator.state.effects import Row
 from fog_coordinator.state.troubles import cut
-from fog_learning.core.evaluation_sums import OWN
-from fog_learning.core.source_contributions import ADDS, SHARE, by_slot, without_parts
+from fog_learning.core.evaluation_sums import OWN, credible
+from fog_learning.core.source_contributions import ADDS, GAIN, POOLED, SHARE, by_slot, without_parts
 
 LOG_LINES: Final = 500
 MAX_ROUND: Final = 1_000_000_000
@@ -79,6 +79,8 @@ class History:
         """slot -> the newest round that says what this source is worth."""
         self.rated: dict[int, int] = {}
         """slot -> the newest round whose model it has rated on its own rows."""
+        self.gains: dict[int, tuple[float, int, int]] = {}
+        """slot -> (sum of its contributions, valued rounds, those of them in which it shared a cluster's value)."""
         self.paired = 0
         """The newest round that tells a number for each pair of slots; 0: none."""
         self.names: set[str] = set()
@@ -114,6 +116,9 @@ class History:
 
     def _put(self, item: ClosedRound) -> None:
         number, numbers = item.record.round, item.record.numbers
+        if number in self.rounds:
+            self._count_gains(self.rounds[number].record.numbers, -1)
+        self._count_gains(numbers, 1)
         self.rounds[number] = item
         self.newest = max(self.newest, number)
         self.names.update(without_parts(numbers))
@@ -123,6 +128,12 @@ class History:
             self.weighed[slot] = max(self.weighed.get(slot, 0), number)
         for slot in by_slot(numbers, OWN):
             self.rated[slot] = max(self.rated.get(slot, 0), number)
+
+    def _count_gains(self, numbers: dict[str, float], sign: int) -> None:
+        for slot, gain in by_slot(numbers, GAIN).items():
+            if credible(gain):
+                total, rounds, pooled = self.gains.get(slot, (0.0, 0, 0))
+                self.gains[slot] = total + sign * gain, rounds + sign, pooled + sign * (f"{POOLED}{slot}" in numbers)
 
     def silent(self, slots: Iterable[int]) -> dict[int, int]:
         """slot -> newest rounds in a row whose models lack its data, if they are more than half of all rounds; {} if the method does not tell

@@ -99,7 +99,9 @@ class Entry:
         "log",
         "newcomers",
         "quotes",
+        "regroup_at",
         "reported",
+        "round_closed",
         "shown",
         "tally",
         "unsettled",
@@ -119,6 +121,10 @@ class Entry:
         """As the journal has them."""
         self.reported = False
         """A worker has reported since they were written."""
+        self.round_closed = False
+        """Since the table was last settled, in a job whose tree may change."""
+        self.regroup_at = 0.0
+        """Earliest time of the next search for a better tree."""
         self.keep_at = 0.0
         """Time before which FleetState.keep_some does not write them again."""
         self.unsettled: Sequence[Seat] | None = None

@@ -240,6 +240,8 @@ class Job(Struct, dict=True):
     """The most that a node has reported."""
     simulated: bool | UnsetType = UNSET
     """It is private, and has run on simulated nodes."""
+    tree: Whole | UnsetType = UNSET
+    """As in Placement."""
 
     def heed(self, file: JobFile, method: Method) -> None:
         """Note which rows of others its nodes will see, which tasks need no torch, and which model it takes."""
@@ -355,6 +357,7 @@ class Job(Struct, dict=True):
             stop=self.stop,
             ingress=dict(self.ingress_told),
             terms=dict(self.terms),
+            tree=self.tree,
         )
 
     def participants(self) -> set[str]:

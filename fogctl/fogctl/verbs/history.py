@@ -1,4 +1,4 @@
-"""`fogctl job history`, `job compare` and `job nodes`: what jobs have done, by round, side by side, and by node."""
+"""`fogctl job history`, `compare`, `nodes` and `contributions`: what jobs have done, by round, side by side, and by node."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
-from fog_common.errors import ConfigError
+from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.shown import shown_round
 from fogctl.session import Session, command
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def register(jobs: typer.Typer) -> None:
-    for verb in (history, compare, nodes):
+    for verb in (history, compare, nodes, contributions):
         command(jobs)(verb)
 
 
@@ -113,6 +113,24 @@ def compare(
     with session.client() as client:
         comparison = compared([with_rounds(client, job) for job in dict.fromkeys(jobs)], target)
     session.out.result(comparison, comparison_lines(comparison))
+
+
+def contributions(session: Session, job: Name, csv: Annotated[bool, typer.Option("--csv", help="Print CSV at full precision.")] = False) -> None:
+    """Show each node's share of what the model has gained, beside the bytes and joules that it has spent."""
+    from fogctl.show.contributions import contribution_csv, contribution_lines
+    from foglearn.following import brief
+
+    if csv and session.out.json:
+        raise ConfigError("--csv cannot be combined with --json; use a command for each")
+    with session.client() as client:
+        report = brief(client, job).contributions
+    if not report:
+        raise Refused(f"{job} does not value its nodes; submit it with `contributions: shapley`")
+    if csv:
+        for line in contribution_csv(report):
+            write(line)
+    else:
+        session.out.result({"job": job, **msgspec.to_builtins(report)}, contribution_lines(report))
 
 
 def nodes(session: Session, job: Name) -> None:

@@ -50,6 +50,7 @@ def _lines(body: DryRun) -> Iterator[str]:
         yield f"  it would wait for {', '.join(body.waits_for)}"
     if body.unknown:
         yield f"  it would wait for {', '.join(body.unknown)}, which the coordinator does not know: see `fogctl node list`"
+    yield from (f"  {line}" for line in body.tree)
     if body.heads_with_data:
         yield f"  {body.heads_with_data}"
     for item in body.rows_stay:

@@ -72,7 +72,7 @@ def register(app: typer.Typer) -> None:
             typer.Option(
                 "--links",
                 metavar="NAME|FILE",
-                help="Model of the links: lan, wifi, lte, lte-cell, fog, sites, or a YAML file that describes links and nodes.",
+                help="Model of the links: lan, wifi, lte, lte-cell, fog, sites, mobile, or a YAML file that describes links and nodes.",
             ),
         ] = LINKS,
         level: Annotated[
@@ -192,6 +192,7 @@ def _simulate(
     keep: Callable[[Simulation], None] = lambda world: None,
 ) -> SimResult:
     """Run the job, and write its result to `out`. show: gets the fraction done and texts about it. Errors as of `foglearn.simulate`."""
+    from fogctl.show.contributions import contribution_lines
     from fogctl.show.written import written_lines
     from foglearn.result import write_result
     from foglearn.simulation import run_simulation, simulated_results
@@ -204,6 +205,10 @@ def _simulate(
     progress(world, status.round, status.rounds, ended=True)
     keep(world)
     result = (_local if setting.local else _result)(setting, world, status, real_s)
+    result.lines.extend(_tree_lines(world, status.job))
+    if status.contributions:
+        result.data.setdefault("contributions", shown(status.contributions))
+        result.lines.extend(["", *contribution_lines(status.contributions)])
     if out is not None:
         bodies, read = simulated_results(world, status.job)
         result.data["result"] = write_result(bodies[""], read, out.expanduser())
@@ -212,6 +217,18 @@ def _simulate(
             best = " (the best round)" if "best" in bodies and bodies["best"].round == int(key) else ""
             result.lines.append(f"{write_result(bodies[key], read, out.expanduser())['weights']}{best}")
     return result
+
+
+def _tree_lines(world: Simulation, job: str) -> list[str]:
+    """The last changes of an automatic tree, and the tree at the end."""
+    from fog_coordinator.lifecycle.regrouping import NEW_TREE
+    from fog_coordinator.placement.auto_tree import explain_tree
+
+    assert world.coordinator.core is not None
+    entry = world.coordinator.core.book[job]
+    changes = [line.text for line in entry.log.lines if line.text.startswith(NEW_TREE)]
+    lines = [*changes[-5:], *explain_tree(entry.job, entry.file, world.coordinator.core.registry)]
+    return ["", *lines] if lines else []
 
 
 def _local(setting: SimSetting, world: Simulation, status: JobStatus, real_s: float) -> SimResult:

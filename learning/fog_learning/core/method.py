@@ -303,6 +303,8 @@ class Method(Struct, frozen=True):
     """Feature -> why the method cannot have it, as the rest of a sentence that begins with "method NAME"."""
     secure: bool = False
     """Its trainers mask their updates. A method that supports `privacy.secure_aggregation` has such a variant."""
+    contacts: bool = False
+    """On nodes that move, its machines get the event Nearby."""
 
     @property
     def reads_data(self) -> bool:

@@ -38,6 +38,14 @@ _ROWS: Final = (
         engine="plain",
         flops=lambda work, numbers: combined(work.parameters, float(numbers["updates"]), str(numbers["rule"])),
     ),
+    _op(
+        "strategies.shapley:value_updates",
+        "evaluate",
+        engine="plain",
+        flops=lambda work, numbers: (
+            float(numbers["evaluations"]) * (work.forward * work.test_examples + touch(work, numbers) * float(numbers["updates"]))
+        ),
+    ),
     _op("strategies.server_optimizers:server_opt", "average", engine="plain"),
     _op("strategies.custom:aggregate", "average", engine="plain", strategy=True),
     Op(name="grant", function="fog_learning.protocols.rounds.granting:grant_all", family="other", engine="plain", flops=lambda work, numbers: 0.0),

@@ -20,6 +20,7 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.personalised_models import OwnTerms
 from fog_common.telemetry.metrics import METRICS
 from fog_common.wire.api.shown import TAKEN
+from fog_learning.core.job_checks.adaptive import check_adaptive
 from fog_learning.core.job_checks.anomalies import check_anomalies
 from fog_learning.core.job_checks.train_options import check_train_options
 from fog_learning.core.method import Method, Section
@@ -125,6 +126,7 @@ def resolve_method(job: JobFile) -> tuple[Method, Struct]:
     if job.own_models is not None and method.own(plan) == "none":
         raise ConfigError(f"own_models: the nodes of this job have no personalised models (method {method.name}); remove the section")
     check_train_options(job, method.ops)
+    check_adaptive(job, method)
     method.check(job, plan)
     _check_grants(job, method)
     return method, plan

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
 from fog_learning.job.idle import Idle
 from fog_learning.job.sections import BlockName, Count, NotNegative, Positive
 
+START_LOSS: Final = "start_loss"
+"""Number of an update: the loss of its first batch, and so of the round's model on the node's data."""
+FIRST_STEPS: Final = 10
+"""Local steps of the first round with `local_steps: auto`."""
 Decay = Annotated[float, Meta(ge=0, lt=1)]
 
 
@@ -38,11 +42,16 @@ class OptimizerSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only
 class StarSettings(OptimizerSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Keys of the `method` section."""
 
-    local_steps: Count = 10
+    local_steps: Count | Literal["auto"] = 10
     """The number of optimiser steps that each node takes in a round. With 1, federated averaging becomes FedSGD. When examples arrive during the job
-    (`data.arrive`), this is the number of intervals in a round."""
+    (`data.arrive`), this is the number of intervals in a round. With `auto`, the server of `fedavg` chooses the number for each round."""
     prox_mu: NotNegative = 0.0
     """The weight of FedProx's proximal term, which adds `prox_mu / 2` times the squared distance from the round's starting weights to the local loss.
     0 turns it off. `network_aware` does not accept this key."""
     layers: list[BlockName] = []
     """For `fedavg` only, the blocks that are averaged. Each node keeps its own version of the other blocks. An empty list means all blocks."""
+
+    @property
+    def nominal_steps(self) -> int:
+        """`local_steps`; with `auto`, those of the first round."""
+        return FIRST_STEPS if self.local_steps == "auto" else self.local_steps

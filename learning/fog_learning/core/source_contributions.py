@@ -1,4 +1,4 @@
-"""The worth of each source to a model that has several, as numbers of a rated round: `adds/SLOT` and `share/SLOT`. Pure."""
+"""What each source or node is worth to a model, as numbers of a round such as `adds/SLOT`. Pure."""
 
 from __future__ import annotations
 
@@ -10,6 +10,10 @@ ADDS: Final = "adds/"
 """By how much the most important metric is better with the source than with its features at 0, in the metric's unit."""
 SHARE: Final = "share/"
 """The source's part of the norms of the columns by which the junction layer weighs its sources, 0 to 1."""
+GAIN: Final = "gain/"
+"""With `contributions`: the slot's part of what the round has gained, in the unit of the valued metric; more is better."""
+POOLED: Final = "pooled/"
+"""Present if the slot's gain is its share, by examples, of that of a cluster."""
 MOST: Final = 400
 """Slots whose worth a round tells: its record has room for fog_common.wire.types.FEW numbers."""
 

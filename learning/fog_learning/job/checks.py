@@ -96,7 +96,7 @@ def check(job: JobFile) -> None:
     if len(set(job.nodes.select.names)) != len(job.nodes.select.names):
         raise ConfigError("nodes.select.names: a node is listed twice")
     _check_public(job.data)
-    _check_topology(job.topology)
+    _check_topology(job.given_topology)
     _check_adaptation(job)
     _check_aggregation(job)
     _check_participation(job)

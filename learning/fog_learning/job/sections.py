@@ -20,6 +20,7 @@ from fog_common.wire.inputs import ColumnKind
 from fog_common.wire.types import FEW
 from fog_learning.job.aggregation import Aggregation, Rule
 from fog_learning.job.compression import Compression
+from fog_learning.job.contributions import Contributions, ValuationRule
 from fog_learning.job.images import ImageSection
 from fog_learning.job.learner import LearnerSection
 from fog_learning.job.objectives import DEFAULT_OBJECTIVE, OBJECTIVES, Prices
@@ -539,8 +540,9 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     section is left out, there is no fine-tuning."""
     own_models: OwnModels | None = None
     """What happens to the nodes' personalised models, in jobs that leave each node with its own model."""
-    topology: Topology = Topology()
-    """The aggregation tree of the method `fog`. If the section is left out, the tree is derived from the tiers and sites of the nodes."""
+    topology: Literal["auto"] | Topology = Topology()
+    """The aggregation tree of the method `fog`. With `auto`, it is chosen from the links between the nodes, for `placement.objective`, and chosen
+    again when they change. If the section is left out, the tree is derived from the tiers and sites of the nodes."""
     resources: Resources = Resources()
     """The memory and threads of each of the job's workers."""
     privacy: Privacy = Privacy()
@@ -563,6 +565,24 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     """Fewer checkpoints, to spare SD cards. If the section is left out, every round has one."""
     retrain: Retrain | UnsetType = UNSET
     """Go on from a served version, with the examples that the nodes have captured and labelled. `fogctl loop` sets this in each cycle."""
+    contributions: ValuationRule | Contributions | UnsetType = UNSET
+    """Makes the root of `fedavg` or `fog` compute each node's share of the gain in each round, which `fogctl job contributions` shows. Give a rule,
+    such as `shapley`, or a section with `by` and its parameters."""
+
+    @property
+    def given_topology(self) -> Topology:
+        """What the job itself fixes of its tree."""
+        return Topology() if self.topology == "auto" else self.topology
+
+    @property
+    def valuation(self) -> Contributions | None:
+        """The section `contributions`, whichever way it is written."""
+        return Contributions(self.contributions) if isinstance(self.contributions, str) else self.contributions or None
+
+    @property
+    def root_averaging(self) -> Aggregation:
+        """As `averaging`. A root that values the updates keeps each of them."""
+        return replace(self.averaging, rule="each") if self.contributions and self.averaging.streams else self.averaging
 
     @property
     def checkpoint_every_s(self) -> float:

@@ -138,7 +138,7 @@ class SupervisedLearner(Learner):
 
     def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
         backend, slot = self._backend, self.context.slot
-        steps = steps_of(backend, slot, round.number, self._plan.local_steps)
+        steps = steps_of(backend, slot, round.number, self._plan.nominal_steps)
         if round.trial:
             round.fraction, steps = len(steps[:TRIAL_STEPS]) / len(steps), steps[:TRIAL_STEPS]
         own = None if type(self).loss is SupervisedLearner.loss else self.loss
@@ -265,6 +265,7 @@ def train_round(
     on_loaded: Callable[[], None] | None = None,
     packed: bool = False,
     sampled: bool = False,
+    on_first: Callable[[float], None] | None = None,
 ) -> tuple[Weights, float]:
     """Train on the slot's batches of these steps with a new optimiser, and return the weights and the mean loss.
 
@@ -284,7 +285,17 @@ def train_round(
             repeat((torch.empty(0), torch.empty(0)), len(steps)) if sampled else seeded(backend, slot, steps, source),
             rates_of(backend, steps, lr, rounds),
         )
-        loss = descend(backend, module, batches, rates, None, prox_mu, correction, slope=slope or slope_of(backend, module, criterion=criterion))
+        loss = descend(
+            backend,
+            module,
+            batches,
+            rates,
+            None,
+            prox_mu,
+            correction,
+            slope=slope or slope_of(backend, module, criterion=criterion),
+            on_first=on_first,
+        )
     return backend.models.weights_of(module, packed), loss
 
 
@@ -348,11 +359,13 @@ def descend(
     correction: Mapping[str, Tensor] | None = None,
     towards: Mapping[str, Tensor] | None = None,
     slope: Slope | None = None,
+    on_first: Callable[[float], None] | None = None,
 ) -> float:
     """Train `module` in place, a step for each batch, and return the mean of their losses; 0 without any.
 
     lr: of all steps, or of each. opt: state of the optimiser that goes on, in place; None: it begins anew. prox_mu: adds prox_mu/2 |w - towards|²
     to the loss; towards None: the module's weights now. correction: added to every gradient. slope: None: that of the job's loss.
+    on_first: gets the loss of the first batch.
     """
     named, slope = backend.models.tensors(module).trained.items(), slope or slope_of(backend, module)
     parameters = [parameter for _, parameter in named]
@@ -362,6 +375,8 @@ def descend(
     for (x, y), rate in zip(batches, lr if isinstance(lr, list) else repeat(lr), strict=False):
         count += 1
         loss, gradients = slope(x, y)
+        if on_first is not None and count == 1:
+            on_first(loss.item())
         if prox_mu:
             with torch.no_grad():
                 gradients = [

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import partial
 from math import sqrt
 from typing import Any
 
@@ -12,6 +13,7 @@ from torch import Tensor
 from fog_learning.core.arrays import TRACE, blocks_of
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import CONSUME, Arguments
+from fog_learning.core.round_settings import START_LOSS
 from fog_learning.core.torch_weights import Weights, as_arrays, only
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.strategies.fedavg import on_grid
@@ -39,6 +41,7 @@ def train(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
     gain: the way from `weights` is multiplied by it, and `norm` is its Euclidean length before that.
     shared: rows of others, on which the node trains as on its own. correction: added to every gradient. tracking = 1: `weights` holds, beside the model, `z/NAME` = (before - after) / (steps lr). Gives the slot's number of training rows, and the mean loss of the batches.
     slope: in place of the gradients of the job's loss. mechanism: train with DP-SGD. consume: see `fog_learning.core.op.CONSUME`.
+    start_loss: also give the loss of the first batch.
     """
     slot, source = backend.slot_of(task, numbers), SharedRows(backend, inputs["shared"]) if "shared" in inputs else None
     steps = steps_of(backend, slot, int(numbers.get("round", 1)), int(numbers["steps"]), source)
@@ -52,6 +55,7 @@ def train(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
         slope = private_slope(backend, slot, mechanism)
     tracks = bool(int(numbers.get("tracking", 0)))
     free = inputs["weights"].clear if CONSUME in numbers and not (tracks or "gain" in numbers) else None
+    measured: dict[str, float] = {}
     weights, loss = train_round(
         backend,
         slot,
@@ -65,9 +69,10 @@ def train(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
         sampled=mechanism is not None,
         on_loaded=free,
         packed=not (tracks or layers or without),
+        on_first=partial(measured.__setitem__, START_LOSS) if START_LOSS in numbers else None,
     )
     trained = backend.models.tensors(backend.models.module()).trained
-    measured = {"norm": _stretch(weights, inputs["weights"], trained, float(numbers["gain"]))} if "gain" in numbers else {}
+    measured |= {"norm": _stretch(weights, inputs["weights"], trained, float(numbers["gain"]))} if "gain" in numbers else {}
     check_finite(backend, on_grid(as_arrays(weights)), len(steps))
     if tracks:
         weights.update({TRACE + name: (inputs["weights"][name] - weights[name]) / (len(steps) * lr) for name in trained})

@@ -25,6 +25,7 @@ Ops are exact numbers (fog_sim.campaign.oracles), so that what is counted can be
 - a cut or centralised model takes each step once, and the nodes evaluate the weights of the right round (fog_sim.campaign.cut);
 - a Learner's state has each round at most once and every training that counted, its metrics reach the history, and only its roles run it;
 - secure aggregation keeps its four crash rules, and a privacy ledger has every training (fog_sim.campaign.private);
+- among nodes that move, a round of a tree has the update of every trainer that was live, however the tree changes;
 - the states of the hosts and of the coordinator break none of their invariants, looked at every second.
 
 Scenarios take turns: a star that drops late updates, one with a quorum that takes them and with a second cloud node, trees over sites with
@@ -81,7 +82,7 @@ from fog_sim.campaign.superposed import AirBook
 from fog_sim.campaign.teams import TeamBook
 from fog_sim.costs import Costs, nominal_costs
 from fog_sim.faults import ON_FLEET, ON_NODES, Kind, Schedule, random_schedule
-from fog_sim.links import AirModel, CellModel, Fleet, LinkModel, NodeModel, SchedulerModel
+from fog_sim.links import AirModel, CellModel, Fleet, LinkModel, MobilityModel, NodeModel, SchedulerModel
 from fog_sim.shape import Group, NodePlace, places, uniform
 from fog_sim.world import Simulation
 
@@ -365,6 +366,25 @@ PRIVATE: Final = (
     replace(PRIVATE_STAR, name="private-nodes", job=JOB | {"privacy": {"dp": {"epsilon": 3, "unit": "node"}}}),
     replace(SECURE_TREE, name="private-tree", job=TREE | {"privacy": {**NOISY["privacy"], **MASKED["privacy"]}}),
 )
+DRIVING = Fleet(
+    cell=CellModel(radius_m=150.0, speed_m_s=10.0, latency_s=0.1),
+    d2d=SITES.d2d,
+    mobility=MobilityModel(range_m=100.0, report_s=1.0),
+    node=SITES.node,
+    cloud=SITES.cloud,
+)
+RESTLESS: Final = {"topology": "auto", "placement": {"objective": "bytes", "margin": 0, "hold_s": 0}, "train": {"rounds": 16}}
+"""The tree changes after most rounds, and the root often moves."""
+REGROUPED = Scenario("regrouped", TREE | RESTLESS, (*uniform(6, "thing"), NodePlace("edge-1", "edge", "home"), CLOUD_2), DRIVING, TreeBook, slots=6)
+NIMBLE = replace(DRIVING, node=QUICK.node, cloud=QUICK.cloud)
+MOBILE: Final = (
+    REGROUPED,
+    replace(REGROUPED, name="regrouped-learner", job=IN_A_TREE | RESTLESS | FEDERATED, book=LearnerBook),
+    replace(REGROUPED, name="regrouped-sideways", job=SIDEWAYS.job | RESTLESS | {"train": {"rounds": 10}}, fleet=NIMBLE),
+    replace(REGROUPED, name="drifting-apart", job=SIDEWAYS.job | {"topology": {"layers": [{"size": 3}]}}, fleet=NIMBLE),
+    replace(AROUND, name="drifting-peers", fleet=DRIVING),
+    replace(MOVING, name="drifting-rows", fleet=DRIVING),
+)
 SCENARIOS: Final = (
     *(STAR, LATE, UPWARDS, SIDEWAYS, AROUND, JOINED, MOVING, MOVING_UP, SHARED, SAMPLED, SAMPLED_TREE),
     *(BUFFERED, BUFFERED_CODED, AROUND_CODED, AROUND_BRIEFLY, UPWARDS_CODED, SIDEWAYS_CODED, CODED, CODED_LATE, CODED_SAMPLED, CODED_AUTO),
@@ -388,13 +408,22 @@ SCENARIOS: Final = (
     *LARGE_MODELS,
     *SECURE,
     *PRIVATE,
+    *MOBILE,
 )
 SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[..., serving.ServingRun]]]] = {
     serving.NAME: (serving.serving_schedule, serving.ServingRun),
     split.NAME: (split.split_schedule, split.SplitRun),
 }
 """Name -> (the schedule of a seed, its run), of the jobs that serve."""
-FAMILIES: Final = {"learners": LEARNERS, "paused": LOST_PAUSES, "sites": SITES_FAMILY, "large": LARGE_MODELS, "secure": SECURE, "private": PRIVATE}
+FAMILIES: Final = {
+    "learners": LEARNERS,
+    "paused": LOST_PAUSES,
+    "sites": SITES_FAMILY,
+    "large": LARGE_MODELS,
+    "secure": SECURE,
+    "private": PRIVATE,
+    "mobile": MOBILE,
+}
 REPEATABLE: Final = (
     STAR.name,
     SAMPLED.name,
@@ -459,6 +488,8 @@ def _play(seed: int, schedule: Schedule, scenario: Scenario, reference: bytes | 
         violations, whole = [*violations, *verdict.violations], verdict.whole
         if scenario.name == LATE.name and not verdict.violations:
             violations += _lost(look.durable, verdict, schedule, began, world.kernel.now, status)
+        if scenario.fleet.mobility is not None and scenario.job["method"]["name"] == "fog":
+            violations += look.left_out(status["history"])
         settled = _over(schedule, began, world.kernel.now - BACK_S)
         if settled and (lost := {each["node"]: each["lack"] for each in status["own_models"] if each["lack"] not in (None, "untrained")}):
             violations.append(f"the result lacks personalised models, though all faults were over {BACK_S:g} s before the end: {lost}")
@@ -483,7 +514,7 @@ def _play(seed: int, schedule: Schedule, scenario: Scenario, reference: bytes | 
             book.close()
     story = look.story() if violations else ()
     outcome = Played(seed, scenario.name, tuple(schedule.faults), status["state"], status["line"], status["wall_s"], whole, tuple(violations), story)
-    return outcome, weights
+    return replace(outcome, new_trees=max(0, len(look.trees) - 1)), weights
 
 
 def _may_differ(scenario: Scenario, book: Any, weights: bytes, reference: bytes) -> bool:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Final
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final
 
 from msgspec import Struct
 
@@ -39,6 +39,8 @@ class Played(Struct, frozen=True):
     """Last stimuli of the coordinator and of the hosts, if there was a violation."""
     requests: tuple[int, int] = (0, 0)
     """(asked, answered) of a job that serves."""
+    new_trees: int = 0
+    """Times that an automatic tree has changed."""
 
 
 class Inspector:
@@ -52,6 +54,11 @@ class Inspector:
         self.durable: dict[tuple[int, int], float] = {}  # (slot, round) -> virtual seconds
         self.too_much: dict[str, str] = {}
         self.unsound: dict[str, str] = {}  # violation -> its text with the time
+        self.given_up: dict[str, list[float]] = {}
+        """Task -> times at which a node's table had it as gone, if the nodes move."""
+        self.closed_at: dict[int, list[float]] = {0: [0.0]}
+        """Round -> times of the server's checkpoints after it."""
+        self.trees: set[object] = set()
         self.all_live = True
         """No table of the running job has lacked a task below the root."""
         self.on_machine: Callable[[str, Machine, Mapping[str, memoryview]], None] | None = None
@@ -63,11 +70,30 @@ class Inspector:
     def table(self, placement: Placement) -> None:
         if any(peer.live for peer in placement.tasks):
             self.all_live &= all(peer.live for peer in placement.tasks if peer.task != placement.root)
+            self._note_gone(placement)
+
+    def _note_gone(self, placement: Placement) -> None:
+        if self.world.links.mobility is not None and any(peer.live for peer in placement.tasks):
+            self.trees.add(placement.tree)
+            for peer in placement.tasks:
+                if not peer.live:
+                    self.given_up.setdefault(peer.task, []).append(self.world.kernel.now)
+
+    def left_out(self, history: Iterable[Mapping[str, Any]]) -> list[str]:
+        """Updates that a round lacks, although their trainer was never given up while it was open."""
+        return [
+            f"round {number} lacks slot {slot}, whose trainer was live"
+            for number, absent in ((record["round"], record["absent"]) for record in history)
+            for slot in absent
+            if not any(min(self.closed_at[number - 1]) - 1.0 <= at <= max(self.closed_at[number]) for at in self.given_up.get(f"trainer-{slot}", ()))
+        ]
 
     def saved(self, node: str, record: Record, replica: bool) -> None:
         role, _, slot = record.task.partition("-")
         if role == "trainer" and not replica and record.label > 0:
             self.durable.setdefault((int(slot), record.label), self.world.kernel.now)
+        if role == "server" and not replica:
+            self.closed_at.setdefault(record.label, []).append(self.world.kernel.now)
         if self.on_machine is not None and not replica and record.machine:
             home = self.world.nodes[node]
             desired = home.workers[self.job].core.desired
@@ -89,6 +115,7 @@ class Inspector:
                 if worker.core.host is None:
                     continue
                 host = worker.core.host
+                self._note_gone(host.table.placement)
                 held, waiting = host.refs.blobs.size_bytes, host.backlog
                 for wrong in host.validate():
                     self.too_much[wrong] = f"{node.name}: {wrong}"

@@ -64,6 +64,16 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
                 ("scale", "time and memory of planning, compared with other solvers", "section IV-A 2", False),
             )
         ),
+        *(
+            Experiment(f"fog-{name}", title, f"fog learning, section {place}", f"fog_{name}")
+            for name, title, place in (
+                ("trees", "automatic trees against brute force, and on planted groups", "III-B"),
+                ("mobility", "accuracy, time and energy by speed; faults among nodes that move", "IV 10"),
+                ("error", "the bound on the consensus error; automatic against fixed turns", "IV 3"),
+                ("contributions", "contributions against exact Shapley values, with graded label noise", "IV 8"),
+            )
+        ),
+        Experiment("local-steps", "time to an accuracy: automatic against fixed local steps", "Chen et al. 2021", "local_steps", (("mnist",),)),
         Experiment("fmtl-har", "error of a model per person: MOCHA, global, local", "Smith et al. 2017, Table 1", "fmtl_har", (("uci-har",),)),
         Experiment("hostile-nodes", "accuracy with 4 hostile nodes of 20, by aggregation rule", "Yin et al. 2018; Blanchard et al. 2017", "hostile"),
         Experiment(

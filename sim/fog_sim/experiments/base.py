@@ -222,6 +222,19 @@ def difference(ours: Sequence[float], others: Sequence[float]) -> tuple[float, f
     return fmean(pairs), fmean(pairs) - half, fmean(pairs) + half
 
 
+def interval(values: Sequence[float], digits: int = 3) -> str:
+    """'0.94 ± 0.01': the mean and half of its 95 % interval."""
+    mean, _, high = difference(values, [0.0] * len(values))
+    return f"{mean:.{digits}g}" + (f" ± {high - mean:.2g}" if len(values) > 1 else "")
+
+
+def seeded_row(row: str, column: str, values: Sequence[float], unit: str = "") -> TableRow:
+    """The row of one value for each seed, with the 95 % interval of their mean."""
+    (mean, std), (_, low, high) = mean_std(values), difference(values, [0.0] * len(values))
+    note = f"95 % interval {low:.4g} to {high:.4g}" if len(values) > 1 else ""
+    return TableRow(row=row, column=column, ours=mean, std=std, unit=unit, note=note, more={"values": list(values)})
+
+
 def above(what: str, ours: Sequence[float], others: Sequence[float], unit: str = "", scale: float = 1.0, least: float = 0.0) -> str:
     """Verdict that `ours` is above `others` by more than `least`, with the whole interval; one seed is judged by its difference."""
     mean, low, high = (scale * each for each in difference(ours, others))

@@ -47,6 +47,8 @@ def _not_over_air(job: JobFile, method: Method) -> str:
         )
     if job.compression is not None:
         return "compression: raw values add up over the air, but compressed ones do not; remove the section"
+    if job.contributions:
+        return "contributions: it values each update, and the air gives only their sum; remove the key"
     if not job.averaging.streams:
         return f"aggregation: {job.averaging.rule} looks at each update, and the air gives only their sum; set aggregation: mean"
     if job.stragglers.late == "accept":

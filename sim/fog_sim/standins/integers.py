@@ -118,6 +118,8 @@ class StandinBackend:
                 return {"weights": Value(trained)}, {"examples": float(examples(slot)), "loss": 1 / (1 + int(numbers["round"]))}
             case "grant":
                 return {}, {}
+            case "value_updates":
+                return {}, {f"value{i}": float(numbers[f"n{i}"]) / 1000 for i in range(int(numbers["updates"]))}
             case "vet":
                 self._vet(inputs)
                 return {}, {}

@@ -92,8 +92,9 @@ def _join(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:
 def _spread(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:
     assert numbers["exact"] == 1
     rows, m = [inputs[f"sketch{i}"] for i in range(len(inputs))], [numbers[f"m{i}"] for i in range(len(inputs))]
-    mean = [sum(column) / sum(m) for column in zip(*rows, strict=True)]
-    return {}, {"error": max(math.dist([y / mass for y in row], mean) for row, mass in zip(rows, m, strict=True))}
+    parts = [[j for j in range(len(m)) if numbers.get(f"part{j}") == numbers.get(f"part{i}")] for i in range(len(m))]
+    means = [[sum(column[j] for j in part) / sum(m[j] for j in part) for column in zip(*rows, strict=True)] for part in parts]
+    return {}, {"error": max(math.dist([y / mass for y in row], mean) for row, mass, mean in zip(rows, m, means, strict=True))}
 
 
 OPS: dict[str, Any] = {

@@ -107,6 +107,15 @@ def asynchronous(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.type("job status digits", "job history digits --order", "job nodes digits")
 
 
+def automatic(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A tree that is chosen from the links, and what each node is worth."""
+    keys = "--set topology=auto --set contributions=shapley --set placement.objective=bytes --set placement.roles.server.tier=[cloud]"
+    terminal.type(f"plan fog.yaml {keys}", f"submit fog.yaml {keys}", "topology fog", "job contributions fog")
+    terminal.client.world.run("fog", 600.0)
+    terminal.type("job contributions fog", "submit digits.yaml")
+    terminal.type("job contributions digits", code=4)
+
+
 def registry(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """The versions of a job and of a pushed file."""
     world = terminal.client.world
@@ -241,7 +250,9 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("width", few([80, 120], 1, 1))
-@pytest.mark.parametrize("scene", [running, ended, asynchronous, serving, registry, modules, asking, statistics, rollouts, loops, catalogue, local])
+@pytest.mark.parametrize(
+    "scene", [running, ended, asynchronous, automatic, serving, registry, modules, asking, statistics, rollouts, loops, catalogue, local]
+)
 def test_screens(scene: Callable[[Terminal, pytest.MonkeyPatch], None], width: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))

@@ -146,6 +146,8 @@ class TreeReply(Struct, frozen=True, kw_only=True):
     """Parents before children."""
     usage: dict[str, NodeUsage] = {}
     """By node, for a job."""
+    explanation: tuple[str, ...] = ()
+    """With `topology: auto`: sentences that explain the tree, by the links as they are now."""
 
 
 class TopNode(Struct, frozen=True, kw_only=True):

@@ -11,6 +11,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from fog_common.wire.anomalies import Threshold
 from fog_common.wire.api.classes import ClassMetrics
+from fog_common.wire.api.contributions import ContributionReport
 from fog_common.wire.api.plans import PlanReport, RowsStay, StepBytes
 from fog_common.wire.api.row_movement import RowsMoved
 from fog_common.wire.api.serving import ServingShown
@@ -180,6 +181,8 @@ class RoundShown(Struct, frozen=True, kw_only=True):
     numbers: dict[str, float | None] = {}
     evaluated_peer: EvaluatedPeer | UnsetType = UNSET
     """Only where the round's evaluation is that of a single peer's model."""
+    gains: tuple[tuple[int, float], ...] | UnsetType = UNSET
+    """Only in a round that `contributions` has valued: (slot, its gain)."""
 
 
 class JobSummary(Struct, frozen=True, kw_only=True):
@@ -234,6 +237,8 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     """Null where the costs of the method are not known."""
     sources: tuple[SourceShown, ...] = ()
     """The model's sources in the order of their slots; empty for a model with one source, and until a round has measured their contributions."""
+    contributions: ContributionReport | UnsetType = UNSET
+    """Only in a job with the key `contributions`."""
     slots: tuple[SlotShown, ...] = ()
     by_node: NodeRatings | None = None
     """Null unless nodes have evaluated a model on their own data."""

@@ -135,3 +135,5 @@ class DryRun(Struct, frozen=True, kw_only=True):
     """Disk for the root's checkpoints, and as much for their replicas; 0 for a small model, or one of unknown size."""
     waiting_bytes: int = 0
     """Further disk of the root, if all updates of a round arrive at once."""
+    tree: tuple[str, ...] = ()
+    """With `topology: auto`: sentences that explain the tree."""

@@ -10,7 +10,7 @@ from msgspec import Struct
 from fog_common.wire.api.fleet import Top, TopJob
 from fog_common.wire.api.jobs import JobResult, JobStatus, RoundShown
 
-YIELDING: Final = frozenset({"evaluated_peer"})
+YIELDING: Final = frozenset({"evaluated_peer", "gains"})
 """Fields of a round whose names a released program may have given to a metric. Such a metric takes the field's place in JSON."""
 TAKEN: Final = frozenset(
     {

@@ -27,11 +27,11 @@ Conflict = tuple[object, str, str]
 def check_privacy(job: JobFile, method: Method) -> None:
     """Raise ConfigError for the first conflict."""
     if job.privacy.secure:
-        _refuse("privacy.secure_aggregation", *_of_secure_aggregation(job, method), *_of_final_rounds(job), *_of_both(job))
+        refuse_conflicts("privacy.secure_aggregation", *_of_secure_aggregation(job, method), *_of_final_rounds(job), *_of_both(job))
     if dp := job.privacy.dp:
-        _refuse("privacy.dp", *_of_dp(job, method, dp), *_of_both(job), *(_of_rows(job) if dp.unit == "row" else ()))
+        refuse_conflicts("privacy.dp", *_of_dp(job, method, dp), *_of_both(job), *(_of_rows(job) if dp.unit == "row" else ()))
     if job.privacy.per_node:
-        _refuse("privacy.dp.unit: node", *_of_nodes(job, method), *_of_final_rounds(job))
+        refuse_conflicts("privacy.dp.unit: node", *_of_nodes(job, method), *_of_final_rounds(job))
 
 
 def too_few_for_a_group(job: JobFile, nodes: int) -> str:
@@ -55,7 +55,7 @@ def _in_a_round(job: JobFile, nodes: int) -> int:
     return nodes if job.participation is None else job.participation.among(nodes)
 
 
-def _refuse(feature: str, *conflicts: Conflict) -> None:
+def refuse_conflicts(feature: str, *conflicts: Conflict) -> None:
     for asked, key, why in conflicts:
         if asked:
             raise ConfigError(f"{key}: this does not go with {feature}, because {why}")
@@ -64,6 +64,7 @@ def _refuse(feature: str, *conflicts: Conflict) -> None:
 def _of_both(job: JobFile) -> Iterator[Conflict]:
     yield job.data.moves, "data.shared" if job.data.shared else "data.arrive", "rows that move reveal more than any update; remove the section"
     yield job.privacy.share_samples, "privacy.share_samples", "a neighbour could inherit a node's rows and checkpoints; remove the key"
+    yield job.method.get("local_steps") == "auto", "method.local_steps", "auto reads each node's loss; give a number"
     yield job.adaptation, "adaptation", "it reports each node's own metrics; remove the section"
     yield job.own_models and job.own_models.to == "result", "own_models.to", "a personalised model tells of one node; set to: nodes"
     yield job.participation and job.participation.rule.weighs, "participation.by", "it needs the length of each update; choose random or fair"
@@ -79,7 +80,13 @@ def _of_final_rounds(job: JobFile) -> Iterator[Conflict]:
 def _of_secure_aggregation(job: JobFile, method: Method) -> Iterator[Conflict]:
     yield not method.secure, "method.name", f"the nodes of {method.name} need more than a sum of updates; use fedavg or fog"
     yield job.privacy.per_node, "privacy.dp.unit", "the server must see each update to clip it; set unit: row"
-    if "topology" not in method.sections or job.topology.layers == []:
+    yield job.contributions, "contributions", "valuing a node needs its single update, which the sum hides; remove one of the two"
+    yield (
+        job.topology == "auto",
+        "topology",
+        "the links that nodes announce would decide who shares a sum; give `layers` or `parents`, or remove the key",
+    )
+    if "topology" not in method.sections or job.given_topology.layers == []:
         yield job.averaging.rule != "mean", "aggregation", f"{job.averaging.rule} needs each single update; use mean, or fog with cluster heads"
         yield job.compression and job.compression.up != "none", "compression.up", "masked updates cannot be compressed; compress only `down`"
     nodes = job.nodes.count or len(job.nodes.select.names)
@@ -130,5 +137,6 @@ def _of_nodes(job: JobFile, method: Method) -> Iterator[Conflict]:
     rule = job.aggregation.rule if isinstance(job.aggregation, Aggregation) else job.aggregation
     yield not method.summed and not job.rounds, "method.name", "one server must see and clip all updates; use fedavg, or unit: row"
     yield rule != "mean", "aggregation", "the noise is sized for the mean of the clipped updates; remove the key"
+    yield job.contributions, "contributions", "the value of a single update would get no noise; remove the key, or set unit: row"
     yield job.compression, "compression", "its figures about single updates would get no noise; remove the section, or set unit: row"
     yield job.method.get("layers"), "method.layers", "the personalised blocks would get no noise; remove the key"

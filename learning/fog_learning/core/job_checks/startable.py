@@ -31,7 +31,7 @@ def check_startable(job: JobFile) -> None:
     """ConfigError, which begins with the key at fault, for a job that the coordinator or the nodes would refuse."""
     method, plan = plan_of(job)
     check_placement(job, method)
-    if job.topology.layers and _slots(job) == 1:
+    if job.given_topology.layers and _slots(job) == 1:
         raise ConfigError("topology.layers: a cluster needs 2 members, and the job has 1 node; use more nodes, or remove the key")
     if job.learner is not UNSET or "registry" in job.model:
         return
@@ -61,7 +61,7 @@ def check_placement(job: JobFile, method: Method) -> None:
     movable = [role.name for role in method.roles if role.bound != "slot"]
     if unknown := sorted(set(job.placement.roles) - set(movable)):
         raise ConfigError(f"placement.roles.{unknown[0]}: {suggest(unknown[0], movable, 'role')}")
-    if job.placement.objective != DEFAULT_OBJECTIVE and method.demands is None and not method.serves:
+    if job.placement.objective != DEFAULT_OBJECTIVE and method.demands is None and not method.serves and job.topology != "auto":
         raise ConfigError(f"placement.objective: the costs of method {method.name} are not known; only tier, site, names and labels choose its nodes")
 
 

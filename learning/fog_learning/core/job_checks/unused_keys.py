@@ -8,6 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.config import Document
+from fog_learning.core.job_checks.adaptive import keeps_first_tree
 from fog_learning.core.job_checks.privacy import few_nodes_warning
 from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of, plan_of
@@ -69,6 +70,8 @@ def _idle_keys(job: JobFile) -> Iterator[Idle]:
     yield from method.idle(job, plan)
     yield from unread_keys(job)
     yield from _of_placement(job, method, plan)
+    if job.valuation and job.valuation.by != "shapley":
+        yield Idle("contributions", ("permutations",), "only by: shapley reads it")
     if job.nodes.select.names:
         yield Idle("nodes.select", ("tier",), "nodes.select.names chooses the nodes, whatever their tier")
     viewed = job.evaluation.where == "federated" and job.data.views and not job.data.local  # each node evaluates on its view of the test part
@@ -98,5 +101,7 @@ def _of_placement(job: JobFile, method: Method, plan: Struct) -> Iterator[Idle]:
     if all(role.rates or role.name in absent or role.name in job.placement.roles for role in movable):
         why = "placement.roles replaces it for every role of this job" if movable else f"method {method.name} has no task without data"
         yield Idle("placement", Where.__struct_fields__, why)
-    if method.demands is None:
+    if job.topology == "auto" and (key := keeps_first_tree(job)):
+        yield Idle("placement", ("margin", "hold_s"), f"a job with {key} keeps its first tree")
+    elif method.demands is None and job.topology != "auto":
         yield Idle("placement", ("margin", "hold_s"), f"the costs of method {method.name} are not known, so no task moves to a cheaper node")

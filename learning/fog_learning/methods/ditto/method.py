@@ -39,7 +39,7 @@ class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def steps_of_own(self) -> int:
-        return self.own_steps or self.local_steps
+        return self.own_steps or self.nominal_steps
 
 
 def _steps(numbers: Arguments) -> float:
@@ -71,12 +71,12 @@ def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
     assert isinstance(plan, Plan)
     yield from plan.idle_optimizer_keys()
     if plan.steps_of_own == 1:  # otherwise the personalised model has a use for the momentum
-        yield from idle_in_one_step(job, plan.local_steps)
+        yield from idle_in_one_step(job, plan.nominal_steps)
 
 
 def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
     assert isinstance(plan, Plan)
-    return star_demands(job, plan, spec, slots, test_examples, passes=1 + plan.steps_of_own / plan.local_steps, keeps=True)
+    return star_demands(job, plan, spec, slots, test_examples, passes=1 + plan.steps_of_own / plan.nominal_steps, keeps=True)
 
 
 def own(plan: Struct) -> OwnKind:

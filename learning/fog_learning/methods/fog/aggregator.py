@@ -16,11 +16,13 @@ from fog_common.runtime.machine import (
     Joined,
     Left,
     Measure,
+    Nearby,
     Numbers,
     OpNumbers,
     Peer,
     Ran,
     Ref,
+    Regrouped,
     Rewound,
     Run,
     Save,
@@ -38,12 +40,13 @@ from fog_learning.compression.held import HeldModel
 from fog_learning.compression.messages import Receipt, Stamp
 from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.protocols.rounds.alarm import Alarm
+from fog_learning.protocols.rounds.local_steps import TRAINING_S
 from fog_learning.protocols.tree.calling import Cohort
 from fog_learning.protocols.tree.compressed import CompressedMember, Downlink, base_of
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.member import ClusterMember
-from fog_learning.protocols.tree.messages import Agreed, Call, Contribution, Lacking, Lagging, NoContribution, Ready, Settled, Stuck, Unserved
+from fog_learning.protocols.tree.messages import BOUND, Agreed, Call, Contribution, Lacking, Lagging, NoContribution, Ready, Settled, Stuck, Unserved
 
 KEPT: Final = 2
 """Residuals that a head keeps of aggregates that have counted, and as many of others; a root that falls back needs the older ones."""
@@ -129,6 +132,8 @@ class Aggregator(Alarm, kw_only=True):
     evaluation: EvaluationSums | UnsetType = UNSET
     """Of the parent's weights, which only the first in-block round evaluates."""
     residual: HeadResidual | UnsetType = UNSET
+    sums: Numbers | UnsetType = UNSET
+    """The numbers that add up over the in-block rounds."""
 
     def react(self, event: Event, now: float) -> list[Command]:
         return self.head.around(lambda: self._react(event, now), event, self._downlink)
@@ -152,6 +157,12 @@ class Aggregator(Alarm, kw_only=True):
                     self.compressed.renew()
                 self.member.meet(peer for peer in roster if peer.task == self.me)
                 return self._after(self.head.renew(roster, self._mine(roster), now), now)
+            case Regrouped(tree, tasks) if self.member.regroup(tree, (peer for peer in tasks if peer.task == self.me)):
+                self.doing, self.member.weights, self.since = None, None, now
+                self.head.regroup(tasks, [peer for peer in tasks if peer.parent == self.me], now)
+            case Nearby(seconds):
+                self.member.contacts = seconds
+                self.head.on_the_move()
             case Joined(peer) if peer.parent == self.me:
                 return self._after(self.head.joined(peer, now), now)
             case Left(peer, False) if peer.parent == self.me:  # in order: Joined comes with its new instance
@@ -257,6 +268,7 @@ class Aggregator(Alarm, kw_only=True):
             call.gains, self.head.children
         )
         evaluate = UNSET if self.block else call.evaluate
+        self.head.calling.steps = call.steps
         return self.head.open(number, root, call.line, weights, now, cohort, whole, self.base, self.blocks.without(root), evaluate)
 
     def _after(self, commands: list[Command], now: float) -> list[Command]:
@@ -275,13 +287,16 @@ class Aggregator(Alarm, kw_only=True):
             return commands
         self.head.agreed = None
         if not self.block:
-            self.evaluation = self.head.evaluation()
+            self.evaluation, self.sums = self.head.evaluation(), UNSET
         if call.evaluate == "only":  # no checkpoint: a new instance is called again
             self.doing, self.since, self.member.showings, self.member.evaluation = None, now, UNSET, self.evaluation
             return [*commands, *self.member.give(call, call.weights, agreed.examples, agreed.slots, {})]
         self.block += 1
         self.counts = dict(sorted({**self.counts, **agreed.counts}.items()))
+        numbers = agreed.numbers | {name: value + agreed.numbers.get(name, 0.0) for name, value in (self.sums or {}).items()}
+        agreed, self.sums = replace(agreed, numbers=numbers), UNSET
         if self.block < self.period:
+            self.sums = {name: numbers[name] for name in (BOUND, TRAINING_S) if name in numbers} or UNSET
             return [*commands, *self._after(self._open(agreed.weights, now), now)]
         if self.plan.has_blocks:  # the weight counts all in-block rounds, not the last alone
             agreed = replace(agreed, examples=sum(self.counts.values()), slots=Slots.of(*self.counts))

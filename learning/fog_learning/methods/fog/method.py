@@ -32,8 +32,10 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterator
 from functools import partial
+from typing import Literal
 
 from msgspec import UNSET, Struct
+from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
@@ -67,8 +69,10 @@ from fog_learning.protocols.offload.sharing.keeper import RowKeeper
 from fog_learning.protocols.rounds import first_weights
 from fog_learning.protocols.rounds.closing import Closing
 from fog_learning.protocols.rounds.learner_state import LearnerState
+from fog_learning.protocols.rounds.local_steps import StepChooser
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.strikes import Strikes
+from fog_learning.protocols.rounds.valuation import Valuation
 from fog_learning.protocols.secure.descriptor import secure_variant
 from fog_learning.protocols.tree.agreement import Agreement
 from fog_learning.protocols.tree.calling import Calling
@@ -119,20 +123,20 @@ def _build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     channel = CompressedClientChannel.of(job, peer.slot if peer.slot >= 0 else zlib.crc32(peer.task.encode()))  # the number seeds its codec
     above = CompressedMember(channel) if channel else UNSET
     if peer.role == "planner" and plan.rows is not None:
-        return plan.rows.planner(plan.local_steps)
+        return plan.rows.planner(plan.nominal_steps)
     if peer.role == sharing.ROLE.name:
         return RowKeeper()
     if peer.role == EVALUATOR:
         return Evaluator()
     if peer.role == "trainer":
-        stock = None if plan.rows is None else plan.rows.stock(peer.slot, plan.local_steps, job.train.rounds * plan.in_block(1))
+        stock = None if plan.rows is None else plan.rows.stock(peer.slot, plan.nominal_steps, job.train.rounds * plan.in_block(1))
         sharer, state = sharing.sharer(job, peer.slot), LearnerState.of(job)
         return Leaf(plan=plan, blocks=blocks, slot=peer.slot, member=member, stock=stock, sharer=sharer, compressed=above, state=state)
     head = ClusterHead(
         me=peer.task,
         seed=job.seed,
         calling=Calling(peer.task, plan.downlink),
-        chooser=Chooser(plan.mode, plan.costs, plan.objective),
+        chooser=Chooser(_mode(job, plan), plan.costs, plan.objective),
         agreement=Agreement(peer.task, job.seed, plan.uplink, plan.consensus),
         awaited=Awaited(plan.absent_s),
         closing=Closing(job.stragglers),
@@ -153,7 +157,9 @@ def _build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         return Aggregator(
             plan=plan, blocks=blocks, me=peer.task, head=head, member=member, period=period, compressed=above, residual=residual if channel else UNSET
         )
-    if job.participation is not None:
+    if job.contributions:
+        head.intake.rules, head.chooser.mode = job.root_averaging, "vertical"
+    if job.participation is not None or job.topology == "auto":
         head.born = (0, 0, 0)  # see Line
     return Root(
         plan=plan,
@@ -163,11 +169,17 @@ def _build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         head=head,
         sampler=ClientSampler.of(job),
         remote=RemoteEvaluation.of(job, peer),
-        compressed=CompressedServerChannel.of(job, plan.local_steps) or UNSET,
+        compressed=CompressedServerChannel.of(job, plan.nominal_steps) or UNSET,
         senders=Senders(plan.plain_layers) if channel else UNSET,
         first_weights=first_weights.FirstWeightsRequest.of(job),
         strategy=ServerStrategy.of(job, plan),
+        pace=StepChooser.of(job),
+        valuation=Valuation.of(job),
     )
+
+
+def _mode(job: JobFile, plan: Plan) -> Literal["vertical", "d2d", "auto"]:
+    return "vertical" if plan.mode == "auto" and job.topology == "auto" else plan.mode
 
 
 def planners(job: JobFile, plan: Struct) -> int:
@@ -193,7 +205,7 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError(
             "data.arrive: this needs method.movement, which decides where the examples are processed; set it to none, theorem3 or optimal"
         )
-    if plan.clusters < 1.0 and job.topology.layers == []:
+    if plan.clusters < 1.0 and job.given_topology.layers == []:
         raise ConfigError("method.clusters: a star (topology.layers: []) has no clusters to choose from; remove one of the two")
     if job.participation is not None:
         refuse_idle(plan, "method", ("clusters",), "participation chooses the nodes of a round, and with them its clusters")
@@ -205,7 +217,7 @@ def check(job: JobFile, plan: Struct) -> None:
             )
     if plan.has_blocks:
         refuse_idle(job.train, "train", ("schedule",), "with method.period a node counts the rounds of its cluster, not those of the job")
-    layers = job.topology.layers
+    layers = job.given_topology.layers
     if isinstance(plan.period, list) and layers is not None and len(plan.period) > len(layers):
         raise ConfigError(
             f"method.period names {len(plan.period)} layers of inner nodes, topology.layers {len(layers)}; remove the last of method.period"
@@ -214,7 +226,7 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError("method.deep_every: name the blocks that are averaged less often in method.deep, or remove the key")
     if plan.deep and MODELS.get(str(job.model.get("name"))) is not None:  # a user's own module is checked on a node, by the preflight
         _check_deep(job, plan)
-    sideways = plan.mode != "vertical" and (job.compression is None or plan.compressed != "all")
+    sideways = _mode(job, plan) != "vertical" and (job.compression is None or plan.compressed != "all")
     refuse_rule(job, "clusters that average among themselves (method.mode: d2d or auto)" if sideways else "")
     if plan.deep and job.averaging.rule == "clipped":
         raise ConfigError("aggregation: clipped measures updates of all blocks, which method.deep leaves out at times; choose another rule")
@@ -251,16 +263,20 @@ def _check_compression(job: JobFile, plan: Plan) -> None:
 def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
     assert isinstance(plan, Plan)
     yield from plan.idle_optimizer_keys()
-    star = job.topology.layers == []
+    star = job.given_topology.layers == []
     if star:
         asked = {"period": plan.has_blocks, "clusters": plan.clusters < 1.0, "compressed": plan.compressed != "all", "absent_s": True}
         yield Idle("method", tuple(filter(asked.get, asked)), "the job's tree is a star, without cluster heads", "give it layers (topology.layers)")
-    yield from _idle_in_clusters(plan, coded=job.compression is not None and (star or plan.compressed == "all"))
+    for each in _idle_in_clusters(replace(plan, mode=_mode(job, plan)), coded=job.compression is not None and (star or plan.compressed == "all")):
+        if job.topology != "auto":
+            yield each
+        elif each.section != "method.costs":  # the choice of the tree reads them
+            yield replace(each, keys=tuple(key for key in each.keys if key != "costs"))
     if plan.deep_every == 1:
         yield Idle("method", ("deep",), "these blocks are averaged in every round, like all others", "set deep_every above 1")
     if plan.rows is not None:
         yield from plan.rows.idle()
-    yield from idle_in_one_step(job, plan.local_steps)
+    yield from idle_in_one_step(job, plan.nominal_steps)
 
 
 def _idle_in_clusters(plan: Plan, coded: bool) -> Iterator[Idle]:
@@ -377,12 +393,13 @@ METHOD = Method(
         *rows(
             "init", "train", "evaluate", "evaluate_local", "accumulate", "vet", "mean", "combine", "pair", "mix", "settle", "join", "sketch", "spread"
         ),
-        *rows("server_opt", "aggregate"),
+        *rows("server_opt", "aggregate", "value_updates"),
         *compression.OPS,
         *movement.OPS,
         *sharing.OPS,
     ),
     root="server",
+    contacts=True,
     build=build,
     sections=("data", "train", "participation", "rounds", "stragglers", "aggregation", "evaluation", "topology", "compression"),
     rows=("arrive", "shared"),

@@ -6,7 +6,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from fog_learning.core.round_settings import OptimizerSettings
+from fog_learning.core.round_settings import FIRST_STEPS, OptimizerSettings
 from fog_learning.job.sections import MAX_NODES, BlockName, Count, Fraction, NotNegative
 from fog_learning.protocols.offload.movement.descriptor import Movement, RowPlan
 from fog_learning.protocols.tree.messages import Consensus
@@ -16,9 +16,11 @@ from fog_learning.protocols.tree.tradeoff import LinkCosts, Objective
 class Plan(OptimizerSettings, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     mode: Literal["vertical", "d2d", "auto"] = "auto"
     """How a cluster averages. With `vertical`, every member sends its update to the cluster head. With `d2d`, the members average among themselves by
-    consensus, and the head fetches one result. `auto` chooses for each cluster and round, using `objective` and `costs`."""
-    local_steps: Count = 10
-    """The number of optimiser steps that each node with data takes in a round. With `movement`, this is the number of intervals in a round."""
+    consensus, and the head fetches one result. `auto` chooses for each cluster and round, using `objective` and `costs`. With
+    `topology: auto` it means `vertical`, for which the tree is chosen."""
+    local_steps: Count | Literal["auto"] = 10
+    """The number of optimiser steps that each node with data takes in a round. With `movement`, this is the number of intervals in a round.
+    With `auto`, the root chooses the number for each round."""
     prox_mu: NotNegative = 0.0
     """The weight of FedProx's proximal term in the local loss. 0 turns it off."""
     consensus: Consensus = Consensus()
@@ -45,7 +47,8 @@ class Plan(OptimizerSettings, frozen=True, forbid_unknown_fields=True, omit_defa
     absent_s: NotNegative = 30.0
     """How many seconds a round waits for a lost cluster head to be replaced, before it closes without that cluster."""
     costs: LinkCosts = LinkCosts()
-    """For `mode: auto`, the rates, latencies and energy of the links. The defaults describe an LTE uplink and WiFi between neighbours. Where the
+    """For `mode: auto` and `topology: auto`, the rates, latencies and energy of the links.
+    The defaults describe an LTE uplink and WiFi between neighbours. Where the
     members' uplinks are measured or configured, those figures replace the `up_` keys. Links between neighbours are never measured, so set the `d2d_`
     keys if yours are not WiFi."""
     objective: Objective = "energy"
@@ -53,6 +56,11 @@ class Plan(OptimizerSettings, frozen=True, forbid_unknown_fields=True, omit_defa
     compressed: Literal["all", "upper", "root"] = "all"
     """With `compression`, the clusters whose links are compressed: `all` of them, the `upper` ones above the lowest layer, or only the cluster of the
     `root`. A compressed cluster always averages in `vertical` mode."""
+
+    @property
+    def nominal_steps(self) -> int:
+        """`local_steps`; with `auto`, those of the first round."""
+        return FIRST_STEPS if self.local_steps == "auto" else self.local_steps
 
     @property
     def plain_layers(self) -> int:

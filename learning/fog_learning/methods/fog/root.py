@@ -17,10 +17,12 @@ from fog_common.runtime.machine import (
     Handle,
     Joined,
     Left,
+    Nearby,
     Numbers,
     Peer,
     Ran,
     Ref,
+    Regrouped,
     Rewound,
     RoundRecord,
     Run,
@@ -36,12 +38,15 @@ from fog_learning.compression.messages import Receipt, Stamp
 from fog_learning.compression.receipts import Receipts
 from fog_learning.core.evaluation_sums import rated_numbers
 from fog_learning.core.ledger import Ledger
+from fog_learning.core.round_settings import START_LOSS
 from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
 from fog_learning.protocols.rounds.alarm import Alarm
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
+from fog_learning.protocols.rounds.local_steps import TRAINING_S, StepChooser
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.train_metrics import measure_loss
+from fog_learning.protocols.rounds.valuation import Valuation
 from fog_learning.protocols.tree.calling import Cohort
 from fog_learning.protocols.tree.compressed import Downlink, sender_key
 from fog_learning.protocols.tree.evaluation import Evaluate
@@ -88,7 +93,7 @@ class Root(Alarm, kw_only=True):
     head: ClusterHead
     sampler: ClientSampler | None = None
     """None: all trainers take part in every round."""
-    phase: Literal["starting", "idle", "running", "stepping", "coding", "rating", "stopping"] = "starting"
+    phase: Literal["starting", "idle", "running", "valuing", "stepping", "coding", "rating", "stopping"] = "starting"
     weights: Ref | None = None
     base: Ref | None = None
     """deep: the newest whole model; `weights` after a round that averaged all blocks."""
@@ -100,6 +105,10 @@ class Root(Alarm, kw_only=True):
     """UNSET: the mean of the tree is the next model."""
     senders: Senders | UnsetType = UNSET
     """With compression."""
+    pace: StepChooser | UnsetType = UNSET
+    valuation: Valuation | UnsetType = UNSET
+    tree: int | UnsetType = UNSET
+    """As in Regrouped."""
 
     @property
     def channel(self) -> ServerChannel:
@@ -140,6 +149,8 @@ class Root(Alarm, kw_only=True):
             _follow(self.sampler, event)
         if self.senders:
             self.senders.meet(_peers(event))
+        if self.pace and isinstance(event, Started | Rewound):
+            self.pace.meet(event.roster)
         match event:
             case Started(roster):
                 self.head.meet(roster, self._mine(roster))
@@ -148,6 +159,13 @@ class Root(Alarm, kw_only=True):
             case Rewound(label, roster):
                 restoring, renewed = self._restore(label), self.head.renew(roster, self._mine(roster), now)
                 return [*restoring, *(self._open(now) if self.phase == "idle" else self._after(renewed, now))]
+            case Regrouped(tree, tasks) if tree != self.tree:
+                self.tree = tree
+                self.head.regroup(tasks, [peer for peer in tasks if self._is_mine(peer)], now)
+                self._next_line()
+                return self._call(now) if self.phase == "running" else self._open(now) if self.phase == "idle" else []
+            case Nearby():
+                self.head.on_the_move()
             case Joined(peer) if self._is_mine(peer):
                 joined = self.head.joined(peer, now)
                 return self._open(now) if self.phase == "idle" else self._after(joined, now)
@@ -164,10 +182,13 @@ class Root(Alarm, kw_only=True):
                 return [Save(0), *self._open(now)]
             case Ran(("rated", number), _, numbers):
                 return self._rated(int(number), rated_numbers(numbers))
+            case Ran(("valued", _), _, numbers) if self.valuation and self.head.agreed is not None:
+                self.valuation.values = numbers
+                return self._advance(self.head.agreed, now)
             case Ran(("stepped",), refs) if self.strategy and (agreed := self.head.agreed) is not None:
                 self.head.agreed = replace(agreed, weights=self.strategy.stepped(refs), each=UNSET)
                 return self._publish(self.head.agreed, now)
-            case Failed(("stepped",), why):
+            case Failed(("stepped" | "valued", *_), why):
                 return self.ledger.fail(f"round {self.ledger.round}: {why}")
             case Ran((what, *_)) if what in SERVER_OPS:
                 if (weights := self.channel.ran(event)) is not None and self.head.agreed is not None:
@@ -221,6 +242,11 @@ class Root(Alarm, kw_only=True):
             self.sampler.open(number)
         return self._call(now)
 
+    def _next_line(self) -> None:
+        """Answers to the calls so far do not count any more."""
+        view, incarnation, calls = self.head.born
+        self.head.born = (view, incarnation, calls + 1)
+
     def _call(self, now: float) -> list[Command]:
         """Call the members to the open round."""
         assert self.weights is not None
@@ -234,6 +260,7 @@ class Root(Alarm, kw_only=True):
         if self.compressed and self.senders and (below := self.head.intake.compressed):
             below.open(self.compressed.main.held, self.senders.receipts(self.compressed.receipts, self.head.intake.places, cohort.chosen))
         whole = self.blocks.newest_whole(number) == number - 1 or evaluate == "only"
+        self.head.calling.steps = self.pace.steps if self.pace else UNSET
         calls = self.head.open(number, number, (), self.weights, now, cohort, whole, self.base, self.blocks.without(number), evaluate)
         return self._after(calls, now)  # no chosen trainer may have a live head
 
@@ -241,8 +268,7 @@ class Root(Alarm, kw_only=True):
         agreed = self.head.agreed
         trains = self.ledger.round <= self.ledger.rounds
         if trains and self.sampler is not None and (self.head.failed or self.head.deserted()) and self.sampler.widen():
-            view, incarnation, draws = self.head.born
-            self.head.born = (view, incarnation, draws + 1)
+            self._next_line()
             return [*commands, *self._call(now)]
         if self.head.failed:
             return [*commands, *self.ledger.fail(f"no node can continue in round {self.ledger.shown}: {self.head.failed}")]
@@ -250,12 +276,22 @@ class Root(Alarm, kw_only=True):
             return commands
         if not trains:
             return [*commands, *self._evaluated(), *self.ledger.finish(self.model)]
-        return [*commands, *([self._step(self.strategy, agreed)] if self.strategy else self._publish(agreed, now))]
+        return [*commands, *(self._value(agreed) or self._advance(agreed, now))]
+
+    def _value(self, agreed: Agreed) -> list[Command]:
+        if not self.valuation or self.weights is None:
+            return []
+        self.phase, each, rows = "valuing", agreed.each or (), self.head.intake.places.rows
+        updates = [(model, {slot: rows.get(slot, 1) for slot in one.slots}) for model, one in each]
+        return self.valuation.begin(self.ledger.round, self.weights, updates, [one.examples for _, one in each])
+
+    def _advance(self, agreed: Agreed, now: float) -> list[Command]:
+        return [self._step(self.strategy, agreed)] if self.strategy else self._publish(agreed, now)
 
     def _step(self, strategy: ServerStrategy, agreed: Agreed) -> Run:
         """Return the op that makes the next weights of the tree's mean. A cluster's update has no slot."""
         assert self.weights is not None
-        self.phase, each = "stepping", agreed.each or ()
+        self.phase, each = "stepping", (agreed.each or ()) if self.head.intake.rules.rule == "each" else ()
         models = [(model, float(one.examples)) for model, one in each]
         run = strategy.step(self.weights, agreed.weights, ("stepped",), self.ledger.round, len(agreed.slots), agreed.examples, models)
         slots = {f"slot{i}": one.slots.members[0] for i, (_, one) in enumerate(each) if len(one.slots) == 1}
@@ -281,7 +317,11 @@ class Root(Alarm, kw_only=True):
             self.sampler.note(self.head.intake.shown(agreed.slots))
         slots = agreed.slots.bits() if self.plan.clusters == 1.0 else b""
         unchosen = b"" if self.sampler is None else self.sampler.unchosen().bits()
-        numbers = {**agreed.numbers, "slots": float(len(agreed.slots)), **self.channel.numbers}
+        numbers = {**agreed.numbers, "slots": float(len(agreed.slots)), **self.channel.numbers, **(self.valuation.take() if self.valuation else {})}
+        if self.pace:
+            self.pace.model_bytes = self.head.size_bytes
+            numbers |= self.pace.close(numbers, now - self.since, now, len(agreed.slots))
+        numbers = {name: value for name, value in numbers.items() if name not in (TRAINING_S, START_LOSS)}
         record = RoundRecord(number, now, agreed.members, agreed.examples, numbers, slots, unchosen)
         measured = measure_loss(agreed.numbers)
         if self.federated:

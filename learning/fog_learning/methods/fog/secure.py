@@ -22,7 +22,7 @@ from fog_learning.protocols.tree.secure import SecureHead, SecureMember
 
 def check_secure(job: JobFile, plan: Plan) -> None:
     """Raise ConfigError for keys of fog that do not go with secure aggregation."""
-    lowest = job.topology.layers[0].size if job.topology.layers else None
+    lowest = job.given_topology.layers[0].size if job.given_topology.layers else None
     for asked, key, why in (
         (plan.mode == "d2d", "method.mode", "with d2d the neighbours see each other's updates; set vertical, or auto for d2d between cluster heads"),
         (plan.has_blocks, "method.period", "a lost head would repeat its rounds, and two sums of one round reveal an update; remove the key"),

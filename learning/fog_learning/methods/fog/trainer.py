@@ -16,9 +16,11 @@ from fog_common.runtime.machine import (
     Event,
     Failed,
     Measure,
+    Nearby,
     Numbers,
     Ran,
     Ref,
+    Regrouped,
     Rewound,
     Run,
     Save,
@@ -38,6 +40,7 @@ from fog_learning.protocols.offload.sharing.sharer import SampleSharer
 from fog_learning.protocols.rounds.alarm import Alarm
 from fog_learning.protocols.rounds.first_weights import gives_first_weights
 from fog_learning.protocols.rounds.learner_state import LearnerState
+from fog_learning.protocols.rounds.local_steps import asked_steps, timed
 from fog_learning.protocols.rounds.sampling import gained, reported
 from fog_learning.protocols.rounds.train_metrics import measure_loss
 from fog_learning.protocols.tree.compressed import CompressedMember
@@ -106,6 +109,10 @@ class Leaf(Alarm, kw_only=True):
                 self.member.meet(peer for peer in roster if peer.slot == self.slot)
                 if self.compressed:
                     self.compressed.renew()
+            case Regrouped(tree, tasks):
+                self.member.regroup(tree, (peer for peer in tasks if peer.slot == self.slot))
+            case Nearby(seconds):
+                self.member.contacts = seconds
             case Delivered(sender, said) if not self.member.obeys(sender, said):
                 return [Measure("updates", 1, "bad")]
             case _ if self.compressed and self.compressed.concerns(event):
@@ -119,8 +126,8 @@ class Leaf(Alarm, kw_only=True):
                 return self._evaluated(self.doing, numbers, now)
             case Ran(("encoded", _, begun)) if begun == self.begun and self.compressed and self.doing:
                 return self._encoded(self.doing, self.compressed.channel.encoded(self.doing.number, event, now), now)
-            case Ran(("trained", _, begun), refs, numbers) if begun == self.begun:
-                return self._trained(refs["weights"], refs.get("own"), numbers, now)
+            case Ran(("trained", _, begun), refs, numbers, seconds) if begun == self.begun and self.doing:
+                return self._trained(refs["weights"], refs.get("own"), timed(numbers, seconds, self.doing.steps), now)
             case Failed(("evaluated" | "trained" | "encoded" as what, _, begun), why) if begun == self.begun and self.doing is not None:
                 call = self.doing
                 self.newest = call.number - 1  # another call of this round tries again
@@ -213,7 +220,7 @@ class Leaf(Alarm, kw_only=True):
         numbers: dict[str, float | int | str] = {
             "round": call.number,
             "slot": self.slot,
-            "steps": self.plan.local_steps,
+            **asked_steps(call.steps, self.plan.nominal_steps),
             "prox_mu": self.plan.prox_mu,
             "without": self.blocks.without(call.root),
             **gained(UNSET if call.gains is UNSET else call.gains.get(self.slot, UNSET)),

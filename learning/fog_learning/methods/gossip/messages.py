@@ -9,9 +9,10 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Fading, Numbers, Ref
 from fog_common.runtime.slots import Slots
-from fog_common.wire.types import MANY, Names, Round, Text, Whole, Word
+from fog_common.wire.types import MANY, Amount, Names, Round, Text, Whole, Word
 from fog_learning.job.sections import Count, Fraction, NotNegative
 from fog_learning.protocols.tree.messages import Consensus
+from fog_learning.protocols.tree.mixing import ContactTimes, Epoch
 
 SKETCHES: Final = 32
 """Newest reports that a peer's spool keeps with their sketches."""
@@ -62,6 +63,14 @@ class Here(Struct, frozen=True, tag="Here", omit_defaults=True):
     """n of the sender: all peers derive the same weights from those of all."""
     first: Whole = 0
     """With compression: digest of the sender's model while that is its first one; otherwise 0."""
+
+
+class InRange(Struct, frozen=True, tag="InRange"):
+    """Peer that moves -> all peers, before each exchange, so that all derive the same graph. share_s: the sender's time for one share."""
+
+    epoch: Epoch
+    contacts: ContactTimes
+    share_s: Amount = 0.0
 
 
 class Silent(Struct, frozen=True, tag="Silent"):

@@ -54,7 +54,7 @@ from fog_learning.job.idle import Idle
 from fog_learning.job.scheme import Scheme
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.gossip.collection import WINDOW
-from fog_learning.methods.gossip.messages import AskModel, Halted, Here, Model, Plan, Report, Silent, Told
+from fog_learning.methods.gossip.messages import AskModel, Halted, Here, InRange, Model, Plan, Report, Silent, Told
 from fog_learning.methods.gossip.observer import Observer
 from fog_learning.methods.gossip.peer import GossipPeer
 from fog_learning.models import ModelSpec
@@ -127,6 +127,8 @@ def check(job: JobFile, plan: Struct) -> None:
             job.train, "train", ("schedule", "local_epochs", "clip_norm"), "method.tracking corrects plain gradient steps of one size and number"
         )
     usual, say = Consensus(), plan.consensus
+    if say.turns == "auto":
+        raise ConfigError("method.consensus.turns: gossip has no head that could measure the error and add turns; give a number")
     if unused := [key for key in ("shrink", "max_error", "max_turns") if getattr(say, key) != getattr(usual, key)]:
         raise ConfigError(f"method.consensus.{unused[0]}: gossip exchanges for a fixed number of turns; set turns, and remove the key")
     check_copies(job, plan)
@@ -159,12 +161,13 @@ METHOD = Method(
         ),
         evaluator.role("observer"),
     ),
-    messages=(Here, Silent, Model, Share, Report, Halted, AskModel, Told, *evaluator.MESSAGES),
+    messages=(Here, InRange, Silent, Model, Share, Report, Halted, AskModel, Told, *evaluator.MESSAGES),
     ops=(
         *rows("init", "train", "track", "evaluate", "evaluate_local", "accumulate", "mean"),
         *rows("pair", "mix", "settle", "sketch", "spread", "first_reference", "public_pair", "public_mix"),
     ),
     root="observer",
+    contacts=True,
     build=build,
     sections=("data", "train", "aggregation", "evaluation", "compression"),
     headline=(RATING, LOSS),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import zlib
 from collections.abc import Iterable
 from typing import Literal
@@ -17,6 +18,7 @@ from fog_common.runtime.machine import (
     Joined,
     Left,
     Measure,
+    Nearby,
     Numbers,
     Peer,
     Ran,
@@ -30,13 +32,13 @@ from fog_common.runtime.machine import (
     Woke,
 )
 from fog_common.runtime.slots import Slots
-from fog_learning.methods.gossip.messages import AskModel, Cut, Halted, Here, Instance, Model, Plan, Report, Silent, Told
+from fog_learning.methods.gossip.messages import AskModel, Cut, Halted, Here, InRange, Instance, Model, Plan, Report, Silent, Told
 from fog_learning.protocols.evaluator.remote import ModelRated, RateModel
 from fog_learning.protocols.rounds.alarm import Alarm
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.strikes import MOST_EXAMPLES
 from fog_learning.protocols.rounds.train_metrics import measure_loss, train_metrics
-from fog_learning.protocols.tree.graphs import make_graph, metropolis, over_sites, without
+from fog_learning.protocols.tree.graphs import Graph, in_contact, make_graph, metropolis, over_sites, without
 from fog_learning.protocols.tree.mixing import Epoch, Mixing, Share
 
 _OPS = {
@@ -71,7 +73,7 @@ class GossipPeer(Alarm, kw_only=True):
     rounds: int
     observer: str = "observer"
     """Task id; this default serves while the observer is away at the start."""
-    phase: Literal["starting", "meeting", "fetching", "training", "mixing", "settling", "done"] = "starting"
+    phase: Literal["starting", "meeting", "fetching", "training", "linking", "mixing", "settling", "done"] = "starting"
     peers: dict[str, Peer] = field(default_factory=dict)
     crew: int = 0
     here: dict[str, Here] = field(default_factory=dict)
@@ -111,6 +113,12 @@ class GossipPeer(Alarm, kw_only=True):
     state: LearnerState | UnsetType = UNSET
     skipped: int = 0
     """Rounds up to `done` that have passed since this peer last trained its model."""
+    nearby: Nearby | UnsetType = UNSET
+    """If the peers move."""
+    in_range: dict[str, list[InRange]] | UnsetType = UNSET
+    """Peer -> its words for this exchange and the next."""
+    size_bytes: int | UnsetType = UNSET
+    """Of the model, if the peers move."""
 
     def react(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -134,6 +142,10 @@ class GossipPeer(Alarm, kw_only=True):
                 return [*learnt, *self._heard(sender, here, now)] if here.crew == self.crew else learnt
             case Delivered(sender, Silent() as silent) if silent.crew == self.crew and self.me in silent.missing and sender in self.peers:
                 return self._missed(sender, silent, now)
+            case Nearby():
+                self.nearby = event
+            case Delivered(sender, InRange() as said) if said.epoch[1:] == self._epoch()[1:]:
+                return self._link(sender, said, now)
             case Woke():
                 return self._woke(now)
             case Delivered(_, Model() as model) if model.crew == self.crew and self.new:
@@ -153,6 +165,7 @@ class GossipPeer(Alarm, kw_only=True):
             case Ran(("init",), refs, numbers):
                 self.weights, self.examples = refs.get("reference") or refs["weights"], int(numbers["examples"])
                 self.first = int(numbers.get("digest", 0))
+                self.size_bytes = int(numbers.get("bytes", 0)) if self.nearby else UNSET
                 told, self.asked = [self._tell(sender, number) for number, sender in self.asked.items()], {}
                 self.meeting = max(1, self.meeting)
                 return [*told, *self._announce(now)]
@@ -181,6 +194,9 @@ class GossipPeer(Alarm, kw_only=True):
             case "meeting":
                 who = tuple(name for name in self.peers if name not in self.here)
                 return Waiting("peers to report their progress", len(self.here), len(self.peers), who, self.since)
+            case "linking":
+                who = tuple(sorted(self.peers.keys() - self._in_range().keys()))
+                return Waiting("peers to name their neighbours", len(self.peers) - len(who), len(self.peers), who, self.since)
             case "fetching":
                 return Waiting("a neighbour's model", since=self.since)
             case "mixing" if missing := self.mixing.missing():
@@ -314,22 +330,45 @@ class GossipPeer(Alarm, kw_only=True):
         return [Run("train", refs, ("trained", self.begun), numbers)]
 
     def _mix(self, now: float) -> list[Command]:
-        assert self.input is not None
-        assert self.weights is not None
-        self.phase = "mixing"
+        if self.nearby:
+            self.phase, link = "linking", self.nearby.link
+            mine = InRange(self._epoch(), self.nearby.seconds, (link.rtt_s or 0.0) + (self.size_bytes or 0) / (link.bandwidth_bytes_s or math.inf))
+            return [Cast("peer", mine), *self._link(self.me, mine, now)]
         names, say = list(self.peers), self.plan.consensus
         sites = [peer.site for peer in self.peers.values()]
         graph = over_sites(sites, lambda n: make_graph(say.graph, n, self.seed, say.radius, say.degree, say.rewire))
         graph = without(graph, {(min(pair), max(pair)) for one, other in self._dead() if (pair := (names.index(one[0]), names.index(other[0])))})
+        return self._exchange(graph, now)
+
+    def _in_range(self) -> dict[str, InRange]:
+        return {name: said for name, words in (self.in_range or {}).items() for said in words if said.epoch == self._epoch() and name in self.peers}
+
+    def _link(self, sender: str, said: InRange, now: float) -> list[Command]:
+        """Begin the exchange once all peers have named their contacts."""
+        self.in_range = self.in_range or {}
+        self.in_range[sender] = [*(each for each in self.in_range.get(sender, ()) if each.epoch != said.epoch), said][-2:]
+        if self.phase != "linking" or len(words := self._in_range()) < len(self.peers):
+            return []
+        contacts, link_s = {name: dict(each.contacts) for name, each in words.items()}, self._turns * max(each.share_s for each in words.values())
+        for one, other in self._dead():
+            contacts[one[0]].pop(other[0], None)
+        return self._exchange(in_contact(list(self.peers), contacts, 0.0, lambda graph: link_s * max(map(len, graph))), now)
+
+    @property
+    def _turns(self) -> int:
+        return (int(self.plan.consensus.turns) or 1) if len(self.peers) > 1 else 0
+
+    def _exchange(self, graph: Graph, now: float) -> list[Command]:
+        assert self.input is not None
+        self.phase, names = "mixing", list(self.peers)
         me = names.index(self.me)
         row = metropolis(graph, self._masses())[me]
-        turns = (say.turns or 1) if len(names) > 1 else 0
         links = {names[j]: row[j] for j in graph[me]}
-        return self._mixed(self.mixing.begin(self._epoch(), links, turns, self.input, 1, 1, self.weights, self._gain()), now)
+        return self._mixed(self.mixing.begin(self._epoch(), links, self._turns, self.input, 1, 1, self.weights, self._gain()), now)
 
     def _epoch(self) -> Epoch:
-        """Public copies begin again in each meeting, so that a coded share serves only its own."""
-        return (self.done + 1, self.crew) if self.mixing.copies is None else (self.done + 1, self.meeting, self.crew)
+        """Public copies begin again in each meeting, and peers that move have other links then, so that a share serves only its own."""
+        return (self.done + 1, self.crew) if self.mixing.copies is None and not self.nearby else (self.done + 1, self.meeting, self.crew)
 
     def _masses(self) -> list[float]:
         """y_i of all peers, in their order: half of all examples is divided by n_i, the other half evenly. n_i: at most what the table says."""

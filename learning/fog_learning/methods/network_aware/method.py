@@ -44,13 +44,13 @@ class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     assert isinstance(plan, Plan)
     if peer.role == "planner":
-        return plan.rows.planner(plan.local_steps)
+        return plan.rows.planner(plan.nominal_steps)
     machine = star.build(job, plan, peer)
     if isinstance(machine, Server):
         machine.strikes.may_have = may_have(job)
         return OffloadingServer(**asdict(machine), given_up=LostTrainers())
     if isinstance(machine, Trainer):
-        return OffloadingTrainer(**asdict(machine), queue=plan.rows.stock(peer.slot, plan.local_steps, job.train.rounds))
+        return OffloadingTrainer(**asdict(machine), queue=plan.rows.stock(peer.slot, plan.nominal_steps, job.train.rounds))
     return machine
 
 
@@ -97,6 +97,7 @@ METHOD = Method(
     messages=(*star.MESSAGES, *MESSAGES, *star.CODED_MESSAGES),
     ops=(*star.OPS, *OPS, *compression.OPS),
     root="server",
+    contacts=True,
     build=build,
     sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation", "compression"),
     rows=("arrive",),

@@ -112,7 +112,7 @@ def build(synchronous: Method, job: JobFile, plan: Struct, peer: Peer) -> Machin
     ops = replace(given, numbers={"layers": layers, **given.numbers}) if layers else star.ops
     return BufferTrainer(
         peer.slot,
-        plan.local_steps,
+        plan.nominal_steps,
         plan.prox_mu,
         CompressedClientChannel.of(job, peer.slot),
         state=LearnerState(UNDONE) if star.keeps else LearnerState.of(job),

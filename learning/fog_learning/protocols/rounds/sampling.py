@@ -16,9 +16,11 @@ from fog_common.runtime.machine import Numbers, Peer
 from fog_common.runtime.slots import Slots
 from fog_common.wire.types import MANY, Amount, SlotNumber
 from fog_learning.core.evaluation_sums import credible
+from fog_learning.core.round_settings import START_LOSS
 from fog_learning.job.participation import Participation, SlotStanding, lot
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.rounds.closing import median
+from fog_learning.protocols.rounds.local_steps import TRAINING_S
 from fog_learning.protocols.rounds.train_metrics import train_metrics
 
 EVEN: Final = 0.5
@@ -88,7 +90,7 @@ def gained(gain: float | UnsetType) -> dict[str, float]:
 
 def reported(numbers: Numbers) -> Numbers:
     """Those numbers of a training op that go with its update."""
-    return {name: numbers[name] for name in ("loss", "norm", "gap") if name in numbers} | train_metrics(numbers)
+    return {name: numbers[name] for name in ("loss", "norm", "gap", TRAINING_S, START_LOSS) if name in numbers} | train_metrics(numbers)
 
 
 class ClientSampler(Struct, omit_defaults=True):

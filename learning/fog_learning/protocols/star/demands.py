@@ -42,7 +42,7 @@ def demands(
 ) -> tuple[Demands, ...]:
     """The only way to run the job. slots: number of trainers. passes: gradients of a batch per local step. keeps: a trainer has a whole model of its own."""
     assert isinstance(plan, StarSettings)
-    steps, batch, parameters = expected_steps(job, plan.local_steps, slots), job.train.batch_size, spec.parameters
+    steps, batch, parameters = expected_steps(job, plan.nominal_steps, slots), job.train.batch_size, spec.parameters
     shared = shared_values(spec, plan.layers)
     weights, slots = float(shared * value_bytes(job)), max(1, slots - job.held_out)
     own = (UNDONE + 1) * (1.0 if keeps else 1.0 - shared / parameters if plan.layers and parameters else 0.0)
@@ -56,7 +56,7 @@ def demands(
     saves_first = coded or job.stragglers.late == "accept" or keeps or bool(plan.layers) or job.data.shared is not None  # ADR 27
     work = (TRAIN * spec.flops * batch + UPDATE_FLOPS * parameters) * passes * steps + coded * CODE_FLOPS * parameters
     trainer = Phase("trainer", work, 1 + 2 * coded, to="server", bytes=up, steps=inner, saves=int(saves_first))
-    kept = 0 if job.averaging.streams else updates
+    kept = 0 if job.root_averaging.streams else updates
     """Updates that the server holds until the round closes."""
     flops = UPDATE_FLOPS * parameters * (updates + 1) + (combined(parameters, updates, job.averaging.rule) if kept else 0.0)
     server = Phase("server", flops + coded * CODE_FLOPS * parameters, updates + 1 + coded, to="trainer", bytes=down, cast=chosen is None, saves=1)

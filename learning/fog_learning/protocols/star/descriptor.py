@@ -55,8 +55,10 @@ from fog_learning.protocols.evaluator.descriptor import Evaluator
 from fog_learning.protocols.evaluator.remote import EVALUATOR, RemoteEvaluation
 from fog_learning.protocols.rounds.closing import Closing
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest
+from fog_learning.protocols.rounds.local_steps import StepChooser
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.strikes import Strikes
+from fog_learning.protocols.rounds.valuation import Valuation
 from fog_learning.protocols.star.messages import Behind, CatchUp, CodedCall, CodedUpdate, NoUpdate, RoundCall, Update
 from fog_learning.protocols.star.server import Server
 from fog_learning.protocols.star.trainer import Trainer, TrainerOps
@@ -80,6 +82,7 @@ OPS: Final = rows(
     "server_opt",
     "aggregate",
     "grant",
+    "value_updates",
 )
 
 
@@ -90,7 +93,7 @@ def build(job: JobFile, plan: Struct, peer: Peer, ops: TrainerOps | UnsetType = 
     if peer.role == EVALUATOR:
         return Evaluator()
     if peer.role == "server":
-        rules, trainers = job.averaging, Trainers(ClientSampler.of(job), newcomers=Newcomers(job.held_out) if job.held_out else UNSET)
+        rules, trainers = job.root_averaging, Trainers(ClientSampler.of(job), newcomers=Newcomers(job.held_out) if job.held_out else UNSET)
         return Server(
             plan=plan,
             ledger=ledger_of(job),
@@ -99,11 +102,13 @@ def build(job: JobFile, plan: Struct, peer: Peer, ops: TrainerOps | UnsetType = 
             strikes=Strikes(rules.strikes),
             trainers=trainers,
             remote=RemoteEvaluation.of(job, peer),
-            compressed=CompressedServerChannel.of(job, plan.local_steps),
+            compressed=CompressedServerChannel.of(job, plan.nominal_steps),
             adaptation=job.adaptation or UNSET,
             learner=bool(job.learner or job.privacy.dp) or UNSET,
             first_weights=FirstWeightsRequest.of(job),
             custom_strategy=job.strategy is not UNSET or UNSET,
+            pace=StepChooser.of(job),
+            valuation=Valuation.of(job),
         )
     return Trainer(
         plan=plan,
@@ -127,7 +132,7 @@ def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
     """For a star whose trainers take no other steps than those of `train`."""
     assert isinstance(plan, StarSettings)
     yield from plan.idle_optimizer_keys()
-    yield from idle_in_one_step(job, plan.local_steps)
+    yield from idle_in_one_step(job, plan.nominal_steps)
 
 
 def preflight(model: ModelFacts, plan: Struct) -> list[str]:

@@ -14,6 +14,7 @@ from fog_common.wire.types import MANY, Round, SlotNumber, Text, Whole, Word
 from fog_learning.compression.messages import Delivery, Receipt, RoundReceipt, Stamp
 from fog_learning.job.scheme import Scheme
 from fog_learning.protocols.offload.movement.messages import Lost, Portions
+from fog_learning.protocols.rounds.local_steps import Steps
 from fog_learning.protocols.rounds.sampling import Gain
 
 Branch = Word
@@ -41,6 +42,8 @@ class RoundCall(Struct, frozen=True, tag="Round"):
     """With moving rows: trainers that the server gave up at some time."""
     gain: Gain | UnsetType = UNSET
     """With `participation.by: importance`."""
+    steps: Steps | UnsetType = UNSET
+    """With `local_steps: auto`."""
 
     @property
     def model(self) -> Ref:
@@ -105,6 +108,7 @@ class CodedCall(Catching, frozen=True, tag="C", omit_defaults=True, rename={"num
     again: bool = False
     """The trainer has joined anew, so that the answer to its last question may be lost."""
     lost: Annotated[dict[SlotNumber, Lost], Meta(max_length=MANY)] = field(default_factory=dict)
+    steps: Steps | UnsetType = UNSET
 
     @property
     def branch(self) -> Branch:

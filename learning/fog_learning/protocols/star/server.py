@@ -8,6 +8,7 @@ from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
+    Blob,
     Cancel,
     Cast,
     Close,
@@ -48,8 +49,10 @@ from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_
 from fog_learning.protocols.rounds.adapting import adapted_numbers
 from fog_learning.protocols.rounds.closing import Closing, stale_weight
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
+from fog_learning.protocols.rounds.local_steps import StepChooser, pace_numbers
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.rounds.train_metrics import mean_metrics, measure_loss
+from fog_learning.protocols.rounds.valuation import Valuation
 from fog_learning.protocols.star.messages import (
     Behind,
     Branch,
@@ -137,6 +140,8 @@ class Server(Machine):
     first_weights: FirstWeightsRequest | UnsetType = UNSET
     custom_strategy: bool | UnsetType = UNSET
     """The job has the section `strategy`."""
+    pace: StepChooser | UnsetType = UNSET
+    valuation: Valuation | UnsetType = UNSET
 
     @property
     def strategy(self) -> ServerStrategy | None:
@@ -214,6 +219,8 @@ class Server(Machine):
                 return [Save(0), *self._open(now)]
             case Ran(("granted", number), _, numbers) if self.phase == "open" and number == self.round and self.trainers.asking:
                 return [*self.trainers.granted(self._call(), numbers), *self._close_if_ready(now)]
+            case Ran(("valued", _), _, numbers) if self.valuation:
+                self.valuation.values = numbers
             case Ran(("mean", number), _, numbers):
                 self.few = int(number) if numbers.get("median") else self.few
                 if self.custom_strategy and self.phase == "averaging" and number == self.round:
@@ -302,6 +309,8 @@ class Server(Machine):
         for slot in self.trainers.owners.keys() - {peer.slot for peer in live}:
             self._give_up(slot)
         self.trainers.live = {}
+        if self.pace:
+            self.pace.meet(live)
         for peer in live:
             self._admit(peer)
 
@@ -337,7 +346,8 @@ class Server(Machine):
     def _call(self) -> RoundCall:
         assert self.weights is not None
         rate = self.ledger.evaluation.where == "federated" and self.ledger.rates(self.round - 1)
-        return RoundCall(self.round, self.weights, train=self.round <= self.ledger.rounds, rate=rate, branch=self.branch)
+        steps = self.pace.steps if self.pace else UNSET
+        return RoundCall(self.round, self.weights, train=self.round <= self.ledger.rounds, rate=rate, branch=self.branch, steps=steps)
 
     def _alarm(self) -> list[Command]:
         known = self.closing.opened_at if any(update.round <= self.round for update in self.ahead) else None
@@ -402,6 +412,8 @@ class Server(Machine):
     def _arrived(self, update: Update, seconds: float) -> None:
         """An update counts in the open round, so long after its opening."""
         self.trainers.arrived(update, seconds)
+        if self.pace and isinstance(update.weights, Blob):
+            self.pace.model_bytes = update.weights.size
         self.channel.arrived(update.slots.members[0], seconds, update.weights, update.numbers)
 
     def _is_current(self, update: Update) -> bool:
@@ -488,7 +500,10 @@ class Server(Machine):
         assert self.weights is not None
         if self._is_empty():
             return self._averaged({"weights": self.weights, **self.moments}, now)
-        return self._merging()
+        if not self.valuation:
+            return self._merging()
+        updates = [(each.weights, {each.slots.members[0]: each.examples}) for each in self._good() if each.weights is not None]
+        return [*self.valuation.begin(self.round, self.weights, updates), *self._merging()]
 
     def _reopen(self, now: float) -> list[Command]:
         """Every update of the closing round was refused, so those that have arrived since are not late after all."""
@@ -542,7 +557,11 @@ class Server(Machine):
         self.channel.close(self.round, ((slot, made, self.tally.stamps.get((slot, made))) for made, (slot,), _ in parts))
         slots = Slots.of(*(slot for answer in good for slot in answer.slots), *(slot for _, late, _ in self.tally.mixed for slot in late))
         trained = mean_metrics((answer.examples, answer.numbers) for answer in good) if self.learner else {"loss": self._loss()}
-        numbers = {**trained, **self.channel.numbers}
+        numbers = {**trained, **self.channel.numbers, **(self.valuation.take() if self.valuation else {})}
+        if self.pace:
+            timed = pace_numbers((answer.examples, answer.numbers) for answer in good)
+            numbers |= self.pace.close(trained | timed, now - self.closing.opened_at, now, len(good))
+            self.branch = branch_of(f"{self.branch}/{self.pace.steps}", ())  # a round that is closed again may choose other steps
         if not good and self.trainers.in_vain(stuck=False):
             numbers.pop("loss", None)
         record = RoundRecord(
@@ -629,7 +648,7 @@ class Server(Machine):
 
 
 def _coded(call: RoundCall, model: Delivery, up: Scheme | None) -> CodedCall:
-    return CodedCall(call.number, model, train=call.train, rate=call.rate, gain=call.gain, up=up, lost=call.lost)
+    return CodedCall(call.number, model, train=call.train, rate=call.rate, gain=call.gain, up=up, lost=call.lost, steps=call.steps)
 
 
 def _call_one(channel: CompressedServerChannel, call: RoundCall, slot: int, again: bool = False) -> CodedCall:
@@ -651,4 +670,5 @@ _OPS = {
     "mean": "averaging",
     **SERVER_OPS,
     "rated": "the evaluation",
+    "valued": "computing the contributions",
 }

@@ -15,6 +15,7 @@ from fog_learning.core.costs.traffic import Count, Traffic
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
+from fog_learning.protocols.rounds.local_steps import steps_in
 
 
 def per_step(spec: ModelSpec, nodes: int, local_steps: int = 1, value_bytes: int = 4, layers: Sequence[str] = (), sampled: bool = False) -> Traffic:
@@ -32,11 +33,13 @@ def paper(spec: ModelSpec, nodes: int) -> int:
 def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
     assert isinstance(plan, StarSettings)
     slots = job.nodes.count or max((record.updates + int.from_bytes(record.unchosen).bit_count() for record in records), default=1)
-    size, steps = job_value_bytes(job), expected_steps(job, plan.local_steps, slots)
+    size, steps = job_value_bytes(job), expected_steps(job, plan.nominal_steps, slots)
     rounds = Counter(record.updates for record in records).items()  # (updates, rounds with so many)
     formula = sum(times * steps * per_step(spec, updates, steps, size, plan.layers, job.participation is not None).total for updates, times in rounds)
     if coded := [(updates, times, sizes) for updates, times in rounds if (sizes := link_bytes(job, spec, updates, plan.layers))]:
         formula = sum(times * (updates * up + (updates if job.participation else 1) * down) for updates, times, (up, down) in coded)
     if job.evaluation.by == "data_node":
         formula += size * spec.exchanged * sum(record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records)
-    return Count(steps * len(records), formula, float(size * sum(times * paper(spec, updates) for updates, times in rounds)))
+    return Count(
+        sum(steps_in(record, steps) for record in records), formula, float(size * sum(times * paper(spec, updates) for updates, times in rounds))
+    )

@@ -44,6 +44,7 @@ from fog_learning.job.sections import Adaptation
 from fog_learning.protocols.offload.sharing.sharer import SampleSharer
 from fog_learning.protocols.rounds.adapting import adapted_name, adapting
 from fog_learning.protocols.rounds.first_weights import gives_first_weights
+from fog_learning.protocols.rounds.local_steps import asked_steps, timed
 from fog_learning.protocols.rounds.sampling import gained, reported
 from fog_learning.protocols.rounds.train_metrics import measure_loss
 from fog_learning.protocols.star.messages import Behind, Branch, CatchUp, CodedCall, CodedUpdate, NoUpdate, RoundCall, Update, branch_at
@@ -164,8 +165,8 @@ class Trainer(Machine):
                 self.scores = {**self.scores, adapted_name(int(steps)): metric}
             case Ran(("scored", number), _, numbers) if self._does(number):
                 return self._scored(numbers, now)
-            case Ran(("trained", number), refs, numbers) if self._does(number):
-                return self._trained(refs, numbers, now)
+            case Ran(("trained", number), refs, numbers, seconds) if self.doing and self._does(number):
+                return self._trained(refs, timed(numbers, seconds, self.doing.round.steps), now)
             case Failed((what, number, *_), why) if self._does(number) and what != "followed":
                 return self._failed(str(what), why, now)
         return []
@@ -242,7 +243,7 @@ class Trainer(Machine):
         numbers: OpNumbers = {
             **self._numbers,
             "round": call.number,
-            "steps": self.plan.local_steps,
+            **asked_steps(call.steps, self.plan.nominal_steps),
             "prox_mu": self.plan.prox_mu,
             **gained(call.gain),
         }

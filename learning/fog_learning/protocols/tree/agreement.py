@@ -6,20 +6,43 @@
 
 error: max over the members of |y_i/m_i - sum(y)/sum(m)|, Euclidean norm over all parameters. exact = 1: from the values themselves;
 otherwise from their sketches, times sqrt(2): an upper bound of the true error, at most twice as large, with a chance of failure below 1 in 10^4.
+
+Members that move may fall into several parts. Each part agrees by itself, and the head averages one result of each.
 """
 
 from __future__ import annotations
 
+import math
 import random
-from collections.abc import Iterator, Sequence
-from typing import Literal
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final, Literal
 
-from msgspec import Struct, field
+from msgspec import UNSET, Struct, UnsetType, field
+from msgspec.structs import replace
 
-from fog_common.runtime.machine import Command, Ref, Run, Send, Tag, Waiting
-from fog_learning.protocols.tree.graphs import Graph, components, edges_of, full, make_graph, metropolis, second_eigenvalue, turns_needed, without
+from fog_common.runtime.machine import Command, Handle, Numbers, OpNumbers, Ref, Run, Send, Tag, Waiting
+from fog_learning.job.aggregation import Aggregation
+from fog_learning.protocols.tree.graphs import (
+    Graph,
+    components,
+    edges_of,
+    full,
+    in_contact,
+    make_graph,
+    metropolis,
+    second_eigenvalue,
+    subgraph,
+    turns_needed,
+    without,
+)
 from fog_learning.protocols.tree.messages import Consensus, Line, More, Neighbours, Pull, Settled
-from fog_learning.protocols.tree.mixing import Epoch
+from fog_learning.protocols.tree.mixing import Epoch, sketch_seed
+from fog_learning.strategies.commands import merge, take
+
+TOLERANCE: Final = 0.6
+"""The default of `consensus.tolerance`."""
+ROUNDED: Final = 2.0**-20
+"""Of a model's norm: what sixteen roundings to float32 can move it, on its way to the root. No turn lowers this."""
 
 
 class Agreement(Struct):
@@ -41,6 +64,12 @@ class Agreement(Struct):
     """slice -> member asked for it; '' before a member is."""
     slices: dict[int, Ref] = field(default_factory=dict)
     error: float = 0.0
+    measured: Numbers | UnsetType = UNSET
+    """All numbers of `spread`, until the round ends."""
+    contacts: dict[str, dict[str, float]] | UnsetType = UNSET
+    """If the members move: member -> neighbour -> job time at which it expects to lose that one."""
+    parts: dict[str, int] | UnsetType = UNSET
+    """Member -> its part of the epoch's graph, if there are several."""
 
     # -- graphs ----------------------------------------------------------------------------
 
@@ -50,11 +79,19 @@ class Agreement(Struct):
         return make_graph(rules.graph, n, self.seed, rules.radius, rules.degree, rules.rewire)
 
     def turns_on(self, graph: Graph) -> int:
-        """Turns of a consensus on this graph, by the rules of the job."""
+        """Turns of a consensus on this graph, by the rules of the job; with `auto` an estimate."""
         if len(graph) < 2:
             return 0
         rules = self.rules
-        return min(rules.max_turns, rules.turns or turns_needed(second_eigenvalue(metropolis(graph)), rules.shrink))
+        if rules.turns and rules.turns != "auto":
+            return min(rules.max_turns, rules.turns)
+        slowest = max(second_eigenvalue(metropolis(subgraph(graph, part))) for part in components(graph))
+        return min(rules.max_turns, turns_needed(slowest, min(0.9, rules.tolerance or TOLERANCE) if rules.turns else rules.shrink))
+
+    def hear(self, name: str, contacts: Mapping[str, float] | UnsetType, now: float) -> None:
+        """Note the contacts of a member that is ready."""
+        if contacts is not UNSET and self.contacts is not UNSET:
+            self.contacts[name] = {other: now + seconds for other, seconds in contacts.items()}
 
     def mend(self, names: Sequence[str]) -> None:
         """Try broken links again that a cluster of these sorted names needs to be connected, so that no member stays out for ever."""
@@ -76,19 +113,24 @@ class Agreement(Struct):
 
     # -- an epoch --------------------------------------------------------------------------
 
-    def begin(self, examples: dict[str, int], line: Line, number: int) -> list[Command]:
+    def begin(self, examples: dict[str, int], line: Line, number: int, now: float = 0.0, share_s: float = 0.0) -> list[Command]:
         """Begin an epoch from the inputs of these members, in round `number`. examples: by name, sorted; line: that of the call, then this
-        instance's."""
+        instance's. share_s: seconds to send one share."""
         names = list(examples)
         graph = self.graph(len(names))
         broken = self._broken(names)
-        if broken & edges_of(graph):
+        self.parts = UNSET
+        if self.contacts is not UNSET:
+            for one, other in self.broken:
+                self.contacts.get(one, {}).pop(other, None)
+            graph = in_contact(names, self.contacts, now, lambda links: self.turns_on(links) * max(map(len, links)) * share_s)
+            if len(parts := components(graph)) > 1:
+                self.parts = {names[index]: at for at, part in enumerate(parts) for index in part}
+        elif broken & edges_of(graph):
             graph = without(graph, broken)
             part = components(graph)[0]  # members outside the largest part sit this round out
-            new = {old: index for index, old in enumerate(part)}
-            graph = tuple(tuple(new[other] for other in graph[old]) for old in part)
-            names = [names[old] for old in part]
-        self.members, self.turns = tuple(names), self.turns_on(graph)
+            graph, names = subgraph(graph, part), [names[old] for old in part]
+        self.members, self.turns = tuple(names), 2 * self.turns // 3 if self.rules.turns == "auto" else self.turns_on(graph)
         self.settled, self.pulled, self.slices = {}, {}, {}
         self.epochs += 1
         self.epoch = (*line, self.epochs, number)
@@ -108,7 +150,50 @@ class Agreement(Struct):
         settled = [self.settled[name] for name in self.members]
         numbers: dict[str, float | int | str] = {f"m{i}": each.mass for i, each in enumerate(settled)}
         numbers["exact"] = int(all(each.exact for each in settled))
+        if self.parts:
+            numbers |= {f"part{i}": self.parts[name] for i, name in enumerate(self.members)}
         return Run("spread", {f"sketch{i}": each.sketch for i, each in enumerate(settled)}, self.tag, numbers)
+
+    def measure(self, like: Ref, without: str) -> list[Command]:
+        """As `spread`. With `turns: auto` it also measures the length of the mean update from the weights `like`."""
+        spread, base = self.spread(), Handle("base-sketch")
+        if self.rules.turns != "auto":
+            return [spread]
+        drawn: OpNumbers = {"size": self.rules.sketch, "seed": sketch_seed(self.seed, self.epoch, self.turns), "without": without}
+        return [
+            Run("sketch", {"value": like}, ("based",), drawn, {"sketch": base}),
+            replace(spread, refs={**spread.refs, f"sketch{len(self.members)}": base}, numbers={**spread.numbers, "base": 1}),
+        ]
+
+    def bound(self) -> float:
+        """How far the pulled result is at most from the mean of the members' inputs."""
+        return self._error_from(self.pulled.values()) + self._rounding
+
+    @property
+    def _rounding(self) -> float:
+        return ROUNDED * (self.measured or {}).get("norm", 0.0)
+
+    def _error_of(self, name: str) -> float:
+        return (self.measured or {}).get(f"error{self.members.index(name)}", self.error)
+
+    def _error_from(self, givers: Iterable[str]) -> float:
+        """Parts are averaged, whereas each slice may hold all of its member's error."""
+        errors = [self._error_of(name) for name in givers]
+        return max(errors) if self.parts else math.hypot(*errors)
+
+    def _holders(self, part: int) -> list[str]:
+        """Members that hold this slice of the result, or that of this part."""
+        return [name for name in sorted(self.settled) if not self.parts or self.parts[name] == part]
+
+    @property
+    def _pieces(self) -> range:
+        """The parts of the graph, or else the slices of the result."""
+        return range(len(set(self.parts.values())) if self.parts else len(self.members) if self.uplink == "diversity" else 1)
+
+    @property
+    def intact(self) -> bool:
+        """Whether the members that are left hold the whole result."""
+        return all(map(self._holders, self._pieces))
 
     @property
     def tag(self) -> tuple[str | int, ...]:
@@ -116,34 +201,47 @@ class Agreement(Struct):
         return ("spread", self.turns, *self.epoch)
 
     def more(self) -> list[Command]:
-        """Double the turns if the error is too large and all members are still there; otherwise []."""
+        """Add turns if the error is too large and all members are still there; otherwise []."""
         rules = self.rules
-        complete = len(self.settled) == len(self.members)
-        if not (rules.max_error > 0.0 and self.error > rules.max_error and self.turns < rules.max_turns and complete):
+        if self.turns >= rules.max_turns or len(self.settled) < len(self.members):
             return []
-        self.turns, self.settled = min(rules.max_turns, 2 * self.turns), {}
+        if 0.0 < rules.max_error < self.error:
+            further = self.turns
+        elif self.measured and "step" in self.measured:
+            error = self._error_from(self._giver(part, len(self._pieces)) for part in self._pieces)
+            if error <= max(self._rounding, (rules.tolerance or TOLERANCE) * self.measured["step"]) or self.error <= self._rounding:
+                return []
+            further = self.turns // 4
+        else:
+            return []
+        self.turns, self.settled = min(rules.max_turns, self.turns + max(1, further)), {}
         return [Send(name, More(self.epoch, self.turns)) for name in self.members]
 
     # -- the result ------------------------------------------------------------------------
 
     def pull(self, number: int, whole: bool = False) -> list[Command]:
         """Ask for the result. uplink: sample, and `whole`: all of it from one member; diversity: a slice from each."""
-        of = len(self.members) if self.uplink == "diversity" and not whole else 1
+        of = 1 if whole else len(self._pieces)
         self.pulled, self.slices = dict.fromkeys(range(of), ""), {}
         return self._ask(list(range(of)), number)
 
     def lost(self, name: str, number: int) -> list[Command]:
         """A member is gone: ask others for its slices, as their values hold its data, too."""
         self.settled.pop(name, None)
-        return self._ask([part for part, asked in self.pulled.items() if asked == name and part not in self.slices], number) if self.settled else []
+        return self._ask([part for part, asked in self.pulled.items() if asked == name and part not in self.slices], number) if self.intact else []
 
     def _ask(self, parts: list[int], number: int) -> list[Command]:
         """Ask members that hold the result for these slices: each for its own, a random one for a whole."""
         draws, of = self.draws(sorted(self.settled), number), len(self.pulled)
         for part in parts:
-            own = self.members[part] if of > 1 else ""
-            self.pulled[part] = own if own in self.settled else next(draws)
-        return [Send(self.pulled[part], Pull(self.epoch, part, of)) for part in parts]
+            self.pulled[part] = self._giver(part, of) or next(self.draws(self._holders(part), number) if self.parts else draws)
+        return [Send(self.pulled[part], Pull(self.epoch) if self.parts else Pull(self.epoch, part, of)) for part in parts]
+
+    def _giver(self, part: int, of: int) -> str:
+        """The owner of a slice, or with `turns: auto` the member that is nearest to the mean; '' if any will do."""
+        if of > 1 and not self.parts and self.members[part] in self.settled:
+            return self.members[part]
+        return min(self._holders(part), key=self._error_of) if self.rules.turns == "auto" else ""
 
     def draws(self, holders: Sequence[str], number: int) -> Iterator[str]:
         """Random members of the sorted `holders` to ask in round `number`, a function of the seed."""
@@ -153,6 +251,8 @@ class Agreement(Struct):
 
     def asked(self, name: str, part: int, of: int) -> bool:
         """Whether the member was asked for this slice."""
+        if self.parts:
+            return name in self.pulled.values() and (part, of) == (0, 1)
         return self.pulled.get(part) == name and len(self.pulled) == of
 
     def take(self, part: int, weights: Ref) -> bool:
@@ -166,6 +266,14 @@ class Agreement(Struct):
             return Run("vet", {"add": self.slices[0], "like": like}, tag, {"without": without})
         return Run("join", {"like": like, **{f"slice{part}": self.slices[part] for part in sorted(self.slices)}}, tag, {"without": without})
 
+    def average(self, examples: Mapping[str, int], like: Ref, tag: Tag, without: str) -> list[Command]:
+        """In place of `join`: the ops that average the parts' results. One that is refused fails with the tag ("part", member, *epoch)."""
+        assert self.parts
+        total, rules = Handle(f"parts-{self.epochs}"), Aggregation()
+        rows = [sum(examples[name] for name, own in self.parts.items() if own == part) for part in self._pieces]
+        adding = [take(rules, (self.slices[part], n), like, total, ("part", self.pulled[part], *self.epoch), without) for part, n in enumerate(rows)]
+        return [*adding, merge(rules, (), like, total, tag)]
+
     def waiting(self, pulling: bool, since: float) -> Waiting:
         """For the members' turns or, pulling, for the result."""
         if pulling:
@@ -177,3 +285,4 @@ class Agreement(Struct):
     def clear(self) -> None:
         """Forget the results of a finished round."""
         self.settled, self.slices, self.pulled = {}, {}, {}
+        self.measured, self.parts, self.contacts = UNSET, UNSET, self.contacts and {}

@@ -91,6 +91,8 @@ class Calling(Struct):
     defer_s: float = 30.0
     """Seconds that a neighbour has for it."""
     evaluate: Evaluate | UnsetType = UNSET
+    steps: int | UnsetType = UNSET
+    """As in Call; the owner sets them."""
 
     def open(self, number: int, root: int, line: Line, weights: Ref, whole: bool, base: Ref | None, cohort: Cohort) -> None:
         """Begin the Call of another round, which no member has yet."""
@@ -127,6 +129,7 @@ class Calling(Struct):
             chosen=self.cohort.below.get(name),
             gains=self.cohort.gains_of(name),
             evaluate=self.evaluate,
+            steps=self.steps,
         )
 
     def held_by(self, name: str) -> None:

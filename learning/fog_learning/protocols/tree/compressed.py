@@ -87,7 +87,9 @@ class CompressedHead(Struct):
         """A member whose model is unknown gets the last change, and asks if that is not enough."""
         again, last = name not in self.told, link.log.changes.get(link.model.digest)
         holds = self.told.get(name, link.model.digest if last is None else last.base)
-        return LeanCall(call.number, call.line, self._since(name, holds, link), receipts, call.chosen, call.gains, again, call.evaluate, link.up)
+        return LeanCall(
+            call.number, call.line, self._since(name, holds, link), receipts, call.chosen, call.gains, again, call.evaluate, link.up, call.steps
+        )
 
     def hear(self, event: Event, links: Downlinks, children: Mapping[str, Child]) -> list[Command]:
         """Take any event before the head does. A Lagging before the first round has no answer: the next call says `again`."""
@@ -182,7 +184,16 @@ class CompressedMember(Struct):
         if (held := self.channel.follower.holds(call.model.digest)) is not None:
             self.due, number, self.channel.up = False, call.number, call.up or self.channel.up
             return [], Call(
-                number, number, held.weights, self.head, call.line, chosen=call.chosen, gains=call.gains, model=held.whole, evaluate=call.evaluate
+                number,
+                number,
+                held.weights,
+                self.head,
+                call.line,
+                chosen=call.chosen,
+                gains=call.gains,
+                model=held.whole,
+                evaluate=call.evaluate,
+                steps=call.steps,
             )
         if isinstance(run := self.channel.fetch(call.model, ("followed",)), Run):
             self.running = True

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Literal
 
 Graph = tuple[tuple[int, ...], ...]
@@ -100,6 +100,34 @@ def over_sites(sites: Sequence[str], make: Callable[[int], Graph]) -> Graph:
     beside = zip(groups, groups[1:] + groups[:1], strict=True) if len(groups) > 2 else [(groups[0], groups[1])] if len(groups) == 2 else []
     edges |= {(one[-1], other[0]) for one, other in beside}
     return graph_from(len(sites), edges)
+
+
+def in_contact(names: Sequence[str], contacts: Mapping[str, Mapping[str, float]], now: float, needed_s: Callable[[Graph], float]) -> Graph:
+    """The graph of nodes that move, which may have several parts. contacts: node -> neighbour -> when it expects to lose that one.
+
+    A link needs the word of both ends. One that would end before the exchange does is used only if nothing longer connects its parts.
+    """
+    index = {name: at for at, name in enumerate(names)}
+    left = {
+        (index[one], index[other]): seconds
+        for one in names
+        for other, until in contacts.get(one, {}).items()
+        if index[one] < index.get(other, -1) and (seconds := min(until, contacts.get(other, {}).get(one, now)) - now) > 0
+    }
+    needed = needed_s(graph_from(len(names), set(left)))
+    edges, part = set(), list(range(len(names)))
+    for (a, b), seconds in sorted(left.items(), key=lambda link: (-link[1], link[0])):
+        if seconds >= needed or part[a] != part[b]:
+            edges.add((a, b))
+        if part[a] != part[b]:
+            part = [part[a] if each == part[b] else each for each in part]
+    return graph_from(len(names), edges)
+
+
+def subgraph(graph: Graph, part: Sequence[int]) -> Graph:
+    """One connected part, with its nodes numbered from 0."""
+    new = {old: index for index, old in enumerate(part)}
+    return tuple(tuple(new[other] for other in graph[old]) for old in part)
 
 
 def components(graph: Graph) -> list[tuple[int, ...]]:

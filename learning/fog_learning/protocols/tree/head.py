@@ -36,6 +36,7 @@ from fog_learning.protocols.tree.messages import (
     Stuck,
     Unserved,
 )
+from fog_learning.protocols.tree.places import Places
 from fog_learning.protocols.tree.tradeoff import Chooser
 
 
@@ -125,6 +126,20 @@ class ClusterHead(Struct):
         rest = tuple(name for name in self.missing() if name not in new)  # including members that the Save awaited and that are back
         return [*widened, *self.calling.give_orphans(rest, self.children), *self._close_if_ready(now)]
 
+    def regroup(self, tasks: tuple[Peer, ...], mine: Collection[Peer], now: float) -> None:
+        """Drop the open round, and take the members of a new tree. The next round waits for heads that have not started yet."""
+        self.intake.places = Places(self.me, self.intake.places.heads, rows=self.intake.places.rows)
+        self.meet(tuple(peer for peer in tasks if peer.live), tuple(peer.task for peer in mine if peer.live))
+        self.phase, self.awaited.until, self.agreement.epoch = "idle", {}, ()
+        self.opening += 1
+        for peer in mine:
+            if not peer.live:
+                self.awaited.lose(peer.task, Child.of(peer), now, self.intake.conduct)
+
+    def on_the_move(self) -> None:
+        """The members move: they average with those in range, and none can be relied on to pass weights on."""
+        self.calling.downlink, self.agreement.contacts = "direct", self.agreement.contacts or {}
+
     def called_anew(self, above: Line) -> list[Command]:
         """The parent repeated its call with a newer line: call the members again that have not answered."""
         line = (*above, *self.born)
@@ -184,10 +199,10 @@ class ClusterHead(Struct):
         if self.calling.d2d and self.phase in ("gathering", "agreeing"):
             self.answers.pop(name, None)
         if self._agrees(name):
-            return self._agree(now)
+            return self._agree_without(name, now)
         if self.phase in ("judging", "pulling"):
             asked = self.agreement.lost(name, self.calling.number)
-            return asked if self.agreement.settled else self._agree(now)
+            return asked if self.agreement.intact else self._agree_without(name, now)
         if self.phase != "gathering":
             return []
         return [*(self.calling.give_orphans(self.missing(), self.children) if self.calling.relays(name) else []), *self._close_if_ready(now)]
@@ -240,14 +255,17 @@ class ClusterHead(Struct):
             names = headed(names, f"first/{self.seed}/{self.me}/{number}")
         return self.calling.give(names, self.children)
 
+    @property
+    def _size(self) -> int:
+        return self.calling.weights.size if isinstance(self.calling.weights, Blob) else self.size_bytes
+
     def _decide(self) -> None:
         """Choose between vertical and d2d for the members called now."""
-        calling, weights = self.calling, self.calling.weights
+        calling, size = self.calling, self._size
         if calling.evaluate == "only":  # nothing is averaged
             calling.d2d = False
             return
         members = [self.children[name] for name in self.called if name in self.children]
-        size = weights.size if isinstance(weights, Blob) else self.size_bytes
         calling.d2d = self.chooser.decide(len(self.called), members, self.agreement, size, relay=calling.downlink == "relay")
         calling.defer_s = self.agreement.rules.stall_s + self.chooser.relay_s(members, size)
 
@@ -273,17 +291,22 @@ class ClusterHead(Struct):
             case Settled(epoch) if epoch == agreement.epoch and self._agrees(sender) and message.turn >= agreement.turns:
                 if agreement.settle(sender, message):
                     self.phase = "judging"
-                    return [agreement.spread()]
+                    return agreement.measure(calling.like, self.without)
             case Stuck(epoch, missing) if epoch == agreement.epoch and self._agrees(sender):
                 agreement.stuck(sender, missing)
                 return [Measure("broken_links", len(missing)), *self._agree(now)]
             case Contribution(epoch=epoch) if (
                 epoch == agreement.epoch and self.phase == "pulling" and agreement.asked(sender, message.part, message.of)
             ):
-                if agreement.take(message.part, message.weights):
-                    self.phase = "joining"
-                    return [agreement.join(calling.like, ("joined", calling.number, self.opening), self.without)]
+                if agreement.take(agreement.parts[sender] if agreement.parts else message.part, message.weights):
+                    return self._join()
         return []
+
+    def _join(self) -> list[Command]:
+        self.phase, like, tag = "joining", self.calling.like, ("joined", self.calling.number, self.opening)
+        if not self.agreement.parts:
+            return [self.agreement.join(like, tag, self.without)]
+        return self.agreement.average({name: each.examples for name, each in self.answers.items()}, like, tag, self.without)
 
     def _agrees(self, name: str) -> bool:
         return self.phase == "agreeing" and name in self.agreement.members
@@ -315,6 +338,8 @@ class ClusterHead(Struct):
         if trains:
             self.intake.hear(message, now - self.closing.opened_at)
         self.answers[sender] = Input(message.slots, message.examples, message.numbers, message.counts, message.evaluation)
+        if isinstance(message, Ready):
+            self.agreement.hear(sender, message.contacts, now)
         if self.phase == "agreeing":  # the member is back in time: the consensus begins again with it
             return self._agree(now)
         adding: list[Command] = []
@@ -378,7 +403,7 @@ class ClusterHead(Struct):
                 self.intake.few = self.calling.number if event.numbers.get("median") else self.intake.few
                 self._end(event.refs.get("weights") or self.agreement.slices[0])
             case tag if tag == self.agreement.tag and self.phase == "judging":
-                self.agreement.error = event.numbers["error"]
+                self.agreement.error, self.agreement.measured = event.numbers["error"], event.numbers
                 return self._judged()
         return []
 
@@ -389,8 +414,11 @@ class ClusterHead(Struct):
             case ("mean", _, opening) if opening == self.opening and not self.answers:  # every update was refused
                 self.phase = "gathering"
                 return self._close_if_ready(now)
+            case ("part", str() as name, *epoch) if tuple(epoch) == self.agreement.epoch and self.phase == "joining":
+                self.phase, self.opening = "agreeing", self.opening + 1
+                return self._refuse(name, event.why, now)
             case ("joined", number, opening) if opening == self.opening and self.phase == "joining":
-                if len(self.agreement.pulled) > 1:  # ask one member for the whole, so that a wrong result has a name
+                if len(self.agreement.pulled) > 1 and not self.agreement.parts:  # ask one member for the whole, so that a wrong result has a name
                     self.phase = "pulling"
                     return self.agreement.pull(int(number), whole=True)
                 self.phase = "agreeing"
@@ -404,8 +432,8 @@ class ClusterHead(Struct):
     def _end(self, weights: Ref) -> None:
         d2d = self.calling.d2d
         counted = [self.answers[name] for name in (self.agreement.members if d2d else sorted(self.answers))]
-        self.agreed = Agreed.of(weights, counted, self.agreement.error if d2d else None)
-        if self.intake.rules.rule == "each":
+        self.agreed = Agreed.of(weights, counted, self.agreement.error, self.agreement.bound()) if d2d else Agreed.of(weights, counted, None)
+        if self.intake.kept:
             each = sorted(((model, self.answers[name]) for name, (model, _) in self.intake.kept.items()), key=lambda pair: pair[1].slots.members)
             self.agreed = replace(self.agreed, each=tuple(each))
         self.phase, self.calling.weights = "idle", None
@@ -427,7 +455,15 @@ class ClusterHead(Struct):
             self.phase, self.answers, self.calling.holders = "gathering", {}, ()  # members that answered too late are called again
             return [*self.calling.give_orphans(self.missing(), self.children), *self._close_if_ready(now)]
         self.phase = "agreeing"
-        return self.agreement.begin(examples, (*self.calling.line, *self.born), self.calling.number)
+        share_s = self.chooser.costs.d2d_latency_s + self._size / self.chooser.costs.d2d_bytes_s
+        return self.agreement.begin(examples, (*self.calling.line, *self.born), self.calling.number, now, share_s)
+
+    def _agree_without(self, name: str, now: float) -> list[Command]:
+        """The consensus has lost a member. One that heads a cluster is waited for, as it is before a consensus."""
+        if name not in self.awaited.until:
+            return self._agree(now)
+        self.phase, self.answers = "gathering", {other: each for other, each in self.answers.items() if other in self.children}
+        return [*self.calling.give_orphans(self.missing(), self.children), *self._close_if_ready(now)]
 
     def _judged(self) -> list[Command]:
         if more := self.agreement.more():

@@ -30,7 +30,7 @@ from fog_learning.protocols.tree.messages import (
     Stuck,
     Unserved,
 )
-from fog_learning.protocols.tree.mixing import Epoch, Mixing, Share
+from fog_learning.protocols.tree.mixing import Epoch, Mixing, Share, sketch_seed
 
 Heard = Passed | PassOn | Neighbours | More | Pull | Share
 BROUGHT: Final = 4
@@ -81,6 +81,19 @@ class ClusterMember(Struct):
     """(epoch, turn) of `stuck_at`."""
     evaluation: EvaluationSums | UnsetType = UNSET
     """Of the weights from which the input was made; the owner sets it."""
+    contacts: dict[str, float] | UnsetType = UNSET
+    """As in Ready; the owner sets them."""
+    tree: int | UnsetType = UNSET
+    """As in Regrouped. The root collects its round anew over each tree, so the input may then go to a second head."""
+
+    def regroup(self, tree: int, own: Iterable[Peer]) -> bool:
+        """Take the event Regrouped; returns whether the tree is a new one."""
+        self.meet(own)
+        new, self.tree = tree != self.tree, tree
+        if new:
+            self.mixing.stop()
+            self.stuck_at = None
+        return new
 
     def meet(self, own: Iterable[Peer]) -> None:
         """own: this task, if the table has it."""
@@ -115,7 +128,7 @@ class ClusterMember(Struct):
         drop: it is outdated or a copy; again: give the input again; adopt: the running work serves it, too; begin: begin to work;
         elsewhere: another cluster has this node's part of the round, which must not count twice.
         """
-        if call.root == self.root and call.head != self.given_to:
+        if call.root == self.root and call.head != self.given_to and self.tree is UNSET:
             return "elsewhere"
         if call.line < self.line:
             return "drop"
@@ -158,7 +171,17 @@ class ClusterMember(Struct):
         assert self.weights is not None
         if call.d2d or call.evaluate == "only":
             ready = Ready(
-                call.number, call.line, self.examples, self.slots, self.numbers, self.counts, self.era, self.used, self.showings, self.evaluation
+                call.number,
+                call.line,
+                self.examples,
+                self.slots,
+                self.numbers,
+                self.counts,
+                self.era,
+                self.used,
+                self.showings,
+                self.evaluation,
+                self.contacts,
             )
             return [Send(call.head, ready, keep=call.root)]
         update = Contribution(
@@ -250,8 +273,7 @@ class ClusterMember(Struct):
             self.stuck_at, mixing.spoiled = now, False
         if mixing.phase == "settled" and self.reported != at and mixing.value is not None:
             self.reported = at
-            drawn = "/".join(str(part) for part in (self.seed, *mixing.epoch, mixing.turn))  # a new draw each time, so that a bad one does not stay
-            numbers: dict[str, float | int | str] = {"size": self.consensus.sketch, "seed": drawn}
+            numbers: dict[str, float | int | str] = {"size": self.consensus.sketch, "seed": sketch_seed(self.seed, *at)}
             return [*commands, Run("sketch", {"value": mixing.value}, ("sketched", mixing.turn, *mixing.epoch), numbers)]
         return commands
 

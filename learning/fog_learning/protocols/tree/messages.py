@@ -9,7 +9,7 @@ side fog_learning.protocols.tree.member; `server` and `aggregator` of fog are he
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Annotated
+from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
@@ -23,11 +23,12 @@ from fog_learning.job.idle import Idle
 from fog_learning.job.scheme import Scheme
 from fog_learning.job.sections import Count, NotNegative, Positive
 from fog_learning.protocols.offload.movement.messages import Lost, Portions
+from fog_learning.protocols.rounds.local_steps import Steps, pace_numbers
 from fog_learning.protocols.rounds.sampling import Gains, Showings
 from fog_learning.protocols.rounds.train_metrics import mean_metrics
 from fog_learning.protocols.tree.evaluation import Evaluate, EvaluationSums
 from fog_learning.protocols.tree.graphs import Kind
-from fog_learning.protocols.tree.mixing import Epoch
+from fog_learning.protocols.tree.mixing import ContactTimes, Epoch
 
 # -- the section `consensus` ---------------------------------------------------------------
 
@@ -45,9 +46,9 @@ class Consensus(Struct, frozen=True, forbid_unknown_fields=True):
     """For `small_world`, the number of neighbours of each member before rewiring."""
     rewire: Annotated[float, Meta(ge=0, le=1)] = 0.2
     """For `small_world`, the probability that a link is rewired."""
-    turns: Annotated[int, Meta(ge=0, le=100_000)] = 0
+    turns: Annotated[int, Meta(ge=0, le=100_000)] | Literal["auto"] = 0
     """The number of turns, in each of which every member averages with its neighbours once. With 0, it is the number needed to reach `shrink`,
-    computed from the graph's second eigenvalue."""
+    computed from the graph's second eigenvalue. With `auto`, each cluster of `fog` adds turns until its measured error is within `tolerance`."""
     shrink: Annotated[float, Meta(gt=0, lt=1)] = 0.01
     """With `turns: 0`, the fraction of the members' initial disagreement that may remain."""
     max_error: NotNegative = 0.0
@@ -59,22 +60,30 @@ class Consensus(Struct, frozen=True, forbid_unknown_fields=True):
     model, the error is exact."""
     stall_s: Positive = 30.0
     """After this many seconds of silence from a neighbour, the link to it is reported and dropped, and the consensus restarts."""
+    tolerance: Positive | UnsetType = UNSET
+    """With `turns: auto`, the error that a cluster may pass on, as a fraction of the length of its mean update. If it is left out, it is 0.6."""
 
     def idle(self) -> Iterator[Idle]:
         if self.graph != "geometric":
             yield Idle("method.consensus", ("radius",), f"only graph: geometric reads it, this is {self.graph}")
         if self.graph != "small_world":
             yield Idle("method.consensus", ("degree", "rewire"), f"only graph: small_world reads it, this is {self.graph}")
+        if self.turns == "auto":
+            yield Idle("method.consensus", ("shrink",), "turns: auto follows the measured error", "set tolerance")
+            return
+        yield Idle("method.consensus", ("tolerance",), "only turns: auto reads it")
         if self.turns:
             yield Idle("method.consensus", ("shrink",), "the number of turns is given", "set turns: 0")
 
 
 # -- messages ------------------------------------------------------------------------------
 
+BOUND: Final = "consensus_bound"
+"""Number of an aggregate or a round: how far its model is at most from the exact mean of the trainers' updates."""
 Line = Wholes
 """(view, incarnation) of every head from the root down to the caller. A head that began anew has a later line: it may ask again for
-inputs that an earlier instance got, and answers to the earlier instance do not count for it. A root that samples clients adds a
-third number, which rises when it calls a round again with more of them."""
+inputs that an earlier instance got, and answers to the earlier instance do not count for it. A root may add a third number,
+which rises when it calls a round again with more clients, or over a new tree."""
 
 
 class Call(Struct, frozen=True, tag="Call"):
@@ -105,6 +114,8 @@ class Call(Struct, frozen=True, tag="Call"):
     model: Delivery | UnsetType = UNSET
     """Never sent: a member makes such a Call of a LeanCall, and `weights` are this reference model."""
     evaluate: Evaluate | UnsetType = UNSET
+    steps: Steps | UnsetType = UNSET
+    """With `local_steps: auto`."""
 
 
 class PassOn(Struct, frozen=True, tag="Pass"):
@@ -149,6 +160,8 @@ class Ready(Fading, frozen=True, tag="Ready"):
     used: Portions = ()
     showings: Showings | UnsetType = UNSET
     evaluation: EvaluationSums | UnsetType = UNSET
+    contacts: ContactTimes | UnsetType = UNSET
+    """If the sender moves."""
 
 
 class Contribution(Fading, frozen=True, tag="Update"):
@@ -262,6 +275,11 @@ class Input(Struct):
         return dict(zip(self.slots, counts, strict=True)) if counts else {}
 
 
+def bound_of(numbers: Numbers) -> float:
+    """Return the BOUND of another task's numbers. A head of an earlier release sends only its error."""
+    return next((numbers[name] for name in (BOUND, "consensus_error") if credible(numbers.get(name), 0.0)), 0.0)
+
+
 class Agreed(Struct, frozen=True):
     """Result of a round. members: number of inputs in it."""
 
@@ -273,16 +291,21 @@ class Agreed(Struct, frozen=True):
     counts: dict[int, int] = {}
     """Examples by slot, as far as they are known."""
     each: tuple[tuple[Ref, Input], ...] | UnsetType = UNSET
-    """With `aggregation: each`: the members' models, in the order of their slots."""
+    """If the rule keeps them: the members' models, in the order of their slots."""
 
     @classmethod
-    def of(cls, weights: Ref, inputs: Sequence[Input], error: float | None) -> Agreed:
-        """The result from these inputs. error: consensus error of their average; None if the members did not average among themselves."""
+    def of(cls, weights: Ref, inputs: Sequence[Input], error: float | None, bound: float = 0.0) -> Agreed:
+        """The result from these inputs. error: consensus error of their average; None if the members did not average among themselves.
+
+        bound: on the distance of `weights` from the mean of the inputs. By the triangle inequality, the inputs' own bounds add to it by their weights.
+        """
         examples = sum(each.examples for each in inputs)
         numbers = mean_metrics((each.examples, each.numbers) for each in inputs)
         errors = [each for one in inputs if (each := one.numbers.get("consensus_error")) is not None and credible(each, 0.0)]
         if error is not None or errors:
             numbers["consensus_error"] = max([*errors, *([] if error is None else [error])])
+            numbers[BOUND] = bound + sum(each.examples * bound_of(each.numbers) for each in inputs) / examples
+        numbers |= pace_numbers((each.examples, each.numbers) for each in inputs)
         counts = {slot: n for each in inputs for slot, n in each.by_slot().items()}
         return cls(weights, examples, Slots.of(*(slot for each in inputs for slot in each.slots)), len(inputs), numbers, counts)
 
@@ -302,6 +325,7 @@ class LeanCall(Struct, frozen=True, tag="LeanCall", omit_defaults=True):
     evaluate: Evaluate | UnsetType = UNSET
     up: Scheme | None = None
     """With `up: auto`: the codec that the root has chosen for the member and all below it."""
+    steps: Steps | UnsetType = UNSET
 
 
 class Lagging(Struct, frozen=True, tag="Lagging"):

@@ -19,17 +19,19 @@ of > 1: slice number `part` of `of`, flat.
 
 from __future__ import annotations
 
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
-from msgspec import Struct, field
+from msgspec import Meta, Struct, field
 
 from fog_common.runtime.machine import Command, Handle, Ran, Ref, Run, Send
-from fog_common.wire.types import AnyFloat, Round, Wholes
+from fog_common.wire.types import MANY, Amount, AnyFloat, Round, Wholes, Word
 from fog_learning.protocols.tree.public import PublicCopies
 
 MOST_MASS: Final = 2.0**53
 """Of any member."""
 ROUNDING: Final = 1e-9
+ContactTimes = Annotated[dict[Word, Amount], Meta(max_length=MANY)]
+"""Task in range of a node that moves -> seconds for which it is expected to stay so."""
 Epoch = Wholes
 """Ordered name of an epoch: a later epoch replaces an earlier one. fog: the head's line, its view and incarnation, a count, the round."""
 
@@ -200,3 +202,8 @@ class Mixing(Struct):
                 self.inbox[sender] = kept
             else:
                 del self.inbox[sender]
+
+
+def sketch_seed(seed: int, epoch: Epoch, turn: int) -> str:
+    """A new draw each time, so that a bad one does not stay."""
+    return "/".join(str(part) for part in (seed, *epoch, turn))

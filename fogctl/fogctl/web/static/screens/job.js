@@ -38,6 +38,11 @@ function shares(status, usage) {
   status.tasks.forEach((task) => roles.get(task.node).add(task.role));
   const rows = [...roles.keys()].sort(byName).map((node) => ({ ...slots.get(node), ...usage[node], node }));
   const [headline] = status.headline;
+  const worth = new Map(status.contributions?.nodes.map((each) => [each.node, each]));
+  const gain = (each) => (each ? `${each.pooled_rounds ? "~" : ""}${figure(each.gain)}` : "–");
+  const share = (each) => (each?.share == null ? "–" : meter(Math.max(0, each.share), percent(each.share)));
+  const pooled = [...worth.values()].some((each) => each.pooled_rounds) ? " ~ marks a share of its cluster's gain." : "";
+  const note = worth.size > 0 && `Gain is how much a node has improved the ${status.contributions.metric}.${pooled}`;
   const columns = [
     ["Node", (row) => nodeLink(row.node)],
     ["Role", (row) => [...roles.get(row.node)].join(", ") || "–"],
@@ -45,11 +50,13 @@ function shares(status, usage) {
     ["Rounds counted", (row) => (row.rounds ? meter(row.rounds.share, percent(row.rounds.share)) : "–")],
     status.by_node && [title(headline), (row) => figure(row.rating, headline.unit), "number"],
     sources.size > 0 && ["Adds", (row) => figure(sources.get(row.node)?.adds), "number"],
+    worth.size > 0 && ["Gain", (row) => gain(worth.get(row.node)), "number"],
+    worth.size > 0 && ["Share of gain", (row) => share(worth.get(row.node))],
     ["Sent", (row) => size(row.sent_bytes), "number"],
     ["Received", (row) => size(row.received_bytes), "number"],
     ["Energy, with idle", (row) => joules(row.joules), "number"],
   ];
-  return html`<${Card} name="Each node's share"><${Table} rows=${rows} id=${(row) => row.node} first=${20} columns=${columns} /><//>`;
+  return html`<${Card} name="Each node's share" note=${note}><${Table} rows=${rows} id=${(row) => row.node} first=${20} columns=${columns} /><//>`;
 }
 
 function placed({ tree, ...status }) {

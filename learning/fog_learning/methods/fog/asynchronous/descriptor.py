@@ -79,7 +79,7 @@ def check(synchronous: Method, job: JobFile, plan: Struct) -> None:
             "or let each cluster close its rounds early with stragglers.quorum"
         )
     if job.compression is not None:
-        if plan.compressed != "root" and job.topology.layers != []:
+        if plan.compressed != "root" and job.given_topology.layers != []:
             raise ConfigError(
                 f"method.compressed: links inside a cluster carry changes of one model that all clusters share, and {MODE} each has another; "
                 "set compressed: root"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable
+from itertools import zip_longest
 from typing import Final
 
 from msgspec import UNSET, Struct, UnsetType, field
@@ -19,7 +20,7 @@ from fog_learning.methods.fog.trainer import Leaf
 from fog_learning.protocols.buffered.evaluation import MOST_OPEN, TrainerEvaluations
 from fog_learning.protocols.buffered.messages import SERVER, CodedTurnCall, EvaluationCall, TurnCall, TurnUpdate
 from fog_learning.protocols.buffered.trainer import BufferTrainer
-from fog_learning.protocols.tree.messages import Call, Contribution, Line, NoContribution
+from fog_learning.protocols.tree.messages import BOUND, Call, Contribution, Line, NoContribution
 
 REMEMBERED: Final = 8
 """Updates whose slots a member keeps, for a root that falls back and asks for an update again."""
@@ -46,6 +47,8 @@ class Uplink(Struct):
     made: list[tuple[int, str, Slots, float | None]] = field(default_factory=list)
     """(turn, branch of the base, slots, consensus error) of the newest updates."""
     saved: int = 0
+    bounds: list[float | None] | UnsetType = UNSET
+    """The consensus bounds of the newest of `made`."""
 
     @classmethod
     def of(cls, job: JobFile, peer: Peer) -> Uplink:
@@ -127,12 +130,15 @@ class Uplink(Struct):
             return self._up(task, Failed(tag, answer.why.removeprefix("training failed: ")), now)
         made = (self.trainer.turn, self.trainer.base.branch, answer.slots, answer.numbers.get("consensus_error"))
         self.made = [*self.made, made][-REMEMBERED:]
+        if self.bounds or BOUND in answer.numbers:
+            self.bounds = [*(self.bounds or ()), answer.numbers.get(BOUND)][-REMEMBERED:]
         return self._up(task, Ran(tag, {"weights": answer.weights}, {**answer.numbers, "examples": float(answer.examples)}), now)
 
     def _named(self, update: TurnUpdate) -> ClusterUpdate:
         """An update that only empties a full residual has the slots of the last training, as it has its examples."""
-        *_, slots, error = next((each for each in reversed(self.made) if each[:2] == (update.turn, update.base.branch)), self.made[-1])
-        return ClusterUpdate(update, slots, error)
+        newest_first = list(zip_longest(self.made[::-1], (self.bounds or [])[::-1]))
+        (*_, slots, error), bound = next((each for each in newest_first if each[0][:2] == (update.turn, update.base.branch)), newest_first[0])
+        return ClusterUpdate(update, slots, error, bound)
 
 
 class AsyncAggregator(Aggregator, kw_only=True):

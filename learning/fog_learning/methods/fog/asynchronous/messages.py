@@ -15,6 +15,7 @@ class ClusterUpdate(Struct, frozen=True, tag="ClusterUpdate", omit_defaults=True
     update: TurnUpdate
     slots: Slots
     consensus_error: AnyFloat | None = None
+    consensus_bound: AnyFloat | None = None
 
 
 class ClusterEmpty(Struct, frozen=True, tag="ClusterEmpty"):

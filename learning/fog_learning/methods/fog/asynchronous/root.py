@@ -10,10 +10,11 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import Command, Delivered, Event, Joined, Left, Measure, Peer, Rewound, RoundRecord, Run, Send, Started
 from fog_common.runtime.slots import Slots
 from fog_common.wire.types import FEW
-from fog_learning.core.evaluation_sums import credible
+from fog_learning.core.evaluation_sums import credible, weighted_mean
 from fog_learning.methods.fog.asynchronous.messages import ClusterEmpty, ClusterUpdate
 from fog_learning.protocols.buffered.messages import EvaluationAnswer, TurnUpdate
 from fog_learning.protocols.buffered.server import BufferServer, SlotUpdate
+from fog_learning.protocols.tree.messages import BOUND
 from fog_learning.protocols.tree.places import Places
 
 
@@ -23,6 +24,7 @@ class Contents(Struct, frozen=True, array_like=True):
     slots: Slots
     version: int
     consensus_error: float | None
+    consensus_bound: float = 0.0
 
 
 class AsyncRoot(BufferServer, kw_only=True):
@@ -107,7 +109,8 @@ class AsyncRoot(BufferServer, kw_only=True):
                 if self.compressed and update.stamp:  # without a receipt it would return to the residual, and count later
                     self.compressed.receipts.count(member, update.turn, update.stamp.mark)
                 return [Measure("updates", 1, "repeated")]
-            self.contents[member] = Contents(said.slots, version, said.consensus_error if credible(said.consensus_error, 0.0) else None)
+            error, bound = (each if credible(each, 0.0) else None for each in (said.consensus_error, said.consensus_bound))
+            self.contents[member] = Contents(said.slots, version, error, bound or error or 0.0)
         return super()._react(Delivered(sender, update), now)
 
     def _repeats(self, slots: Slots, version: int) -> bool:
@@ -158,11 +161,12 @@ class AsyncRoot(BufferServer, kw_only=True):
         slots, busy = {slot for each in contents for slot in each.slots}, record.unchosen
         later = [slot for slot in self.online if slot not in slots and (member := self._member_of(slot)) >= 0 and Slots.in_bits(member, busy)]
         errors = [each.consensus_error for each in contents if each.consensus_error is not None]
+        bound = self.settings.server_lr * weighted_mean((each.update.examples, self.contents[each.slot].consensus_bound) for each in arrivals)
         order = [[(slot, turn, version) for slot in self.contents[member].slots] for member, turn, version in record.order]
         most = FEW if sum(map(len, order)) <= FEW else 1
         return replace(
             record,
-            numbers={**record.numbers, "slots": float(len(slots)), **({"consensus_error": max(errors)} if errors else {})},
+            numbers={**record.numbers, "slots": float(len(slots)), **({"consensus_error": max(errors), BOUND: bound} if errors else {})},
             slots=Slots.of(*slots).bits(),
             unchosen=Slots.of(*later).bits(),
             order=tuple(entry for entries in order for entry in entries[:most]),

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.facts import NodeLink
 from fog_common.runtime.machine import Ref, RowMessage
+from fog_common.runtime.slots import Slots
 from fog_common.wire.types import MANY, Amount, Round, SlotNumber, Whole
 
 
@@ -61,6 +62,10 @@ class RowReport(Struct, frozen=True, tag="Report"):
     row_bytes: Amount
     age: Whole = 0
     """Rounds since it last processed rows."""
+    reach: Slots | UnsetType = UNSET
+    """If it moves: the slots that it expects to stay in range for as long as the next plan holds."""
+    link: NodeLink | UnsetType = UNSET
+    """Its interface to them."""
 
 
 class RowNode(Struct, frozen=True):

@@ -86,7 +86,7 @@ class FlowPlanner(Machine):
         if len(known) < len(self.trainers) or newest <= self.planned:
             return []
         self.planned = newest
-        nodes = [RowNode(report, self.trainers[report.slot].link) for report in known]
+        nodes = [RowNode(report, report.link or self.trainers[report.slot].link) for report in known]
         return [Run("plan_rows", {}, ("planned", newest), self.question(nodes))]
 
     def question(self, nodes: list[RowNode]) -> dict[str, float | int | str]:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+from msgspec import UNSET
 
 from fog_learning.core.op import Arguments
 from fog_learning.job.objectives import Prices
@@ -101,5 +102,9 @@ def planned_rows(
 
 
 def _links(nodes: list[RowNode], compute: Array) -> list[tuple[int, int]]:
-    cheapest = compute.argsort(kind="stable")[: NEIGHBOURS + 1].tolist()
-    return [(sender, to) for sender in range(len(nodes)) for to in cheapest if to != sender]
+    cheapest, links = compute.argsort(kind="stable").tolist(), []
+    for sender, node in enumerate(nodes):
+        reach = node.report.reach
+        near = cheapest if reach is UNSET else [to for to in cheapest if nodes[to].report.slot in reach.members]
+        links += [(sender, to) for to in near[: NEIGHBOURS + 1] if to != sender]
+    return links

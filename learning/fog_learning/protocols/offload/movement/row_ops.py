@@ -30,7 +30,7 @@ FROM = "from"
 
 def receive_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """The rows that arrive at a slot in the intervals first … last, shared out by `flows` (absent: all stay). Rows of the first `stay`
-    intervals stay, and those for a slot to which they may not move.
+    intervals stay, and those for a slot to which they may not move, or that is not in `reach` (slots with commas).
 
     Outputs: `kept`, and `to{slot}`, a parcel, for each receiver of any. Numbers: arrived, kept, discarded, rows{slot} for each receiver, the bytes of a row, and
     `known`, the rows in the node's files, which goes in again the next time. Refused without
@@ -55,6 +55,9 @@ def receive_rows(backend: TensorBackend, task: str, inputs: dict[str, Any], numb
         receivers = flows["to"].tolist()
         ways = _shared_out(len(row), [*flows["sent"].tolist(), float(flows["discarded"])])
         ways[interval < first + int(numbers.get("stay", 0))] = 0
+        if "reach" in numbers:
+            reach = str(numbers["reach"]).split(",")
+            ways[np.isin(ways, [way for way, receiver in enumerate(receivers, 1) if str(receiver) not in reach])] = 0
         if "may_move" in inputs:
             ways[np.isin(ways, [way for way, receiver in enumerate(receivers, 1) if not inputs["may_move"](slot, receiver)])] = 0
     outputs = {"kept": Weights({"row": torch.from_numpy(row[ways == 0]), "interval": torch.from_numpy(interval[ways == 0])})}

@@ -15,10 +15,11 @@ Each row is processed once, or discarded once, in the history that counts:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from msgspec import Struct, field
+from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.facts import NodeLink
@@ -31,6 +32,7 @@ from fog_common.runtime.machine import (
     Joined,
     Left,
     Measure,
+    Nearby,
     Numbers,
     Peer,
     Ran,
@@ -42,6 +44,7 @@ from fog_common.runtime.machine import (
     Started,
     Tag,
 )
+from fog_common.runtime.slots import Slots
 from fog_learning.job.objectives import Prices
 from fog_learning.protocols.offload.movement.costs import FLOW, PARTS, PLANNED, SPENT, processing_price, sending_price
 from fog_learning.protocols.offload.movement.messages import Flows, Lost, Portion, Portions, RowParcel, RowReport, Used
@@ -145,6 +148,10 @@ class RowQueue(Struct):
     """(rows in an interval of the newest round, bytes of a row)"""
     unchecked: dict[str, RowParcel] = field(default_factory=dict)
     """"owner.round" -> a parcel whose rows are being looked at."""
+    nearby: Nearby | UnsetType = UNSET
+    """If this trainer moves."""
+    reported_at: float | UnsetType = UNSET
+    """Then, the job time of its last report."""
 
     @property
     def era(self) -> int:
@@ -157,6 +164,8 @@ class RowQueue(Struct):
                 return self.meet(roster)
             case Joined(peer):
                 return self.joined(peer)
+            case Nearby():
+                self.nearby = event
             case Left(peer):
                 self.trainers.pop(peer.slot, None)
             case Delivered(sender, RowParcel() | Used() | Flows() as message):
@@ -276,14 +285,22 @@ class RowQueue(Struct):
             return [self._next()]
         flows = {} if self.flows is None or number >= self.rounds else {"flows": self.flows}
         tried = int(number - self.timed > IDLE)
+        reach = {}
+        if self.nearby:  # the parcels of a whole round must get through
+            sending_s = self.intervals * self.arriving[0] * self.arriving[1] / (self.nearby.link.bandwidth_bytes_s or math.inf)
+            reach = {"reach": ",".join(map(str, self._reach(self.nearby, (self.nearby.link.rtt_s or 0.0) + sending_s)))}
         return [
             Run(
                 "receive_rows",
                 flows,
                 ("received", self.turn),
-                {"slot": self.slot, "first": self.arrived + 1, "last": number * self.intervals, "known": self.known, "stay": tried},
+                {"slot": self.slot, "first": self.arrived + 1, "last": number * self.intervals, "known": self.known, "stay": tried, **reach},
             )
         ]
+
+    def _reach(self, nearby: Nearby, seconds: float) -> Slots:
+        """The other trainers that are expected to stay in range for so long."""
+        return Slots.of(*(slot for slot, task in self.trainers.items() if nearby.seconds.get(task, 0.0) > seconds))
 
     def _shared_out(self, refs: dict[str, Ref], numbers: Numbers, label: int) -> list[Command]:
         first, last = self.arrived + 1, max(self.arrived, self.number * self.intervals)
@@ -310,7 +327,8 @@ class RowQueue(Struct):
         flows = {int(name.removeprefix("rows")): rows for name, rows in numbers.items() if name.startswith("rows")}
         for to, rows in flows.items():
             sent += rows
-            cost += rows * sending_price(numbers["row_bytes"], mine, self.links.get(to, NodeLink()), self.prices)
+            ends = (self.nearby.link, self.nearby.link) if self.nearby else (mine, self.links.get(to, NodeLink()))
+            cost += rows * sending_price(numbers["row_bytes"], *ends, self.prices)
         costs = (0.0, cost, self.discard * numbers["discarded"])
         expected = self.expected if self.number < self.rounds else ()
         self.spent = {
@@ -366,6 +384,9 @@ class RowQueue(Struct):
             return []
         arrived, row_bytes = self.arriving
         report = RowReport(self.slot, self.number, arrived, self.row_s, row_bytes, max(0, self.number - self.timed))
+        if self.nearby:
+            report = replace(report, reach=self._reach(self.nearby, max(0.0, self.nearby.at - (self.reported_at or 0.0))), link=self.nearby.link)
+            self.reported_at = self.nearby.at
         return [Send(self.planner, report, latest=True)]
 
 

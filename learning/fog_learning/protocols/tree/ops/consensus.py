@@ -7,7 +7,7 @@ Tensors are flattened in the order of their names.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from math import sqrt
 from typing import Any, Final
@@ -112,8 +112,8 @@ def sketch(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Ar
     where y is zero but for a few values. seed, a number or a text, draws places and signs: the same for all whose sketches are compared.
     """
     size = int(numbers["size"])
-    untrained = backend.untrained
-    flat = _flat({name: tensor for name, tensor in inputs["value"].items() if name not in untrained and not name.startswith(TRACE)})
+    untrained, value = backend.untrained, inputs["value"].only(blocks_of(numbers.get("without")), inside=False)
+    flat = _flat({name: tensor for name, tensor in value.items() if name not in untrained and not name.startswith(TRACE)})
     if len(flat) <= size:
         return {"sketch": Arrays({"sketch": flat})}, {"exact": 1.0}
     y, wide = flat, size // BLOCKS
@@ -126,14 +126,25 @@ def sketch(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Ar
 
 
 def spread(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """error: max_i |y_i/m_i - sum(y)/sum(m)|, from the sketches of y; times sqrt(2), as a bound, unless exact."""
-    names = [f"sketch{i}" for i in range(len(inputs))]
-    rows, masses = [widened(inputs[name]["sketch"]) for name in names], [float(numbers[f"m{i}"]) for i in range(len(inputs))]
+    """error: max_i |y_i/m_i - sum(y)/sum(m)|, from the sketches of y; times sqrt(2), as a bound, unless exact. norm: of that mean.
+
+    part0, part1 …: each member is compared with the mean of its own part. base = 1: the last sketch is of the weights from which they trained; then
+    also error0, error1 … of each member, and `step`, the distance of the mean from those weights.
+    """
+    names, based = [f"sketch{i}" for i in range(len(inputs))], int(numbers.get("base", 0))
+    rows, masses = [widened(inputs[name]["sketch"]) for name in names], [float(numbers[f"m{i}"]) for i in range(len(inputs) - based)]
     if len({len(row) for row in rows}) > 1:
         raise OpError("the members' sketches have different lengths; do the nodes have different models?")
-    mean = np.stack(rows).sum(0) / sum(masses)
-    error = max(sqrt(_square(row / m - mean)) for row, m in zip(rows, masses, strict=True))
-    return {}, {"error": error if int(numbers.get("exact", 0)) else error * sqrt(2)}
+
+    def mean(members: Sequence[int]) -> Array:
+        return np.asarray(np.stack([rows[i] for i in members]).sum(0) / sum(masses[i] for i in members))
+
+    parts = [numbers.get(f"part{i}", 0) for i in range(len(masses))]
+    means = {part: mean([i for i, own in enumerate(parts) if own == part]) for part in set(parts)}
+    whole, margin = mean(range(len(masses))), 1.0 if int(numbers.get("exact", 0)) else sqrt(2)
+    errors = [sqrt(_square(rows[i] / masses[i] - means[part])) * margin for i, part in enumerate(parts)]
+    each = {"step": sqrt(_square(whole - rows[-1])), **{f"error{i}": error for i, error in enumerate(errors)}} if based else {}
+    return {}, {"error": max(errors), "norm": sqrt(_square(whole)), **each}
 
 
 def stepped(backend: ArrayBackend, weights: Arrays, before: Arrays, gain: float) -> Arrays:

@@ -1,0 +1,27 @@
+"""The job's key `contributions`: what each node's update adds to the model."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+
+ValuationRule = Literal["shapley", "leave_one_out"]
+
+
+class Contributions(Struct, frozen=True, forbid_unknown_fields=True):
+    by: ValuationRule = "shapley"
+    """`shapley` is a node's mean gain over the orders in which the updates could be added, so the values add up to the round's gain. `leave_one_out`
+    is what the round's model loses without the node. It is cheaper, but values nodes with similar data near zero."""
+    permutations: Annotated[int, Meta(ge=2, le=10_000)] = 16
+    """For `shapley`, the number of orders that are sampled. Each costs up to one evaluation for each node. If evaluating all subsets of the nodes
+    costs no more, the values are exact."""
+    every: Annotated[int, Meta(ge=1)] = 1
+    """The number of rounds between valuations, which begin with the first round."""
+    metric: str | None = None
+    """The metric whose gain is divided: `loss`, or one of the job's metrics, such as `accuracy`. If it is left out, it is the first of
+    `learner.metrics`, or else the evaluation loss."""
+
+    def evaluations(self, updates: int) -> int:
+        """Return the most evaluations that valuing so many updates takes."""
+        return updates + 2 if self.by == "leave_one_out" else min(1 << updates, (self.permutations + 1) * updates)

@@ -1,0 +1,74 @@
+"""Which simulated nodes are in range of each other, and for how long they expect to stay so."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from pathlib import Path
+from typing import Final
+
+from fog_common.errors import ConfigError
+from fog_common.facts import Link
+from fog_common.wire.text import listed, printable
+from fog_sim.cell import Terminal
+from fog_sim.links import LinkModel, MobilityModel
+from fog_sim.tracks import Track, load_tracks
+
+FOREVER_S: Final = 86_400.0
+SENSE_S: Final = 0.1
+"""A task knows its node's contacts as they were at most so long ago."""
+
+
+def contact_s(offset: complex, drift: complex, range_m: float) -> float:
+    """Return the seconds until a node in range, at this offset and relative velocity, is out of it if neither changes its course."""
+    speed, along = abs(drift) ** 2, (offset * drift.conjugate()).real
+    if speed < 1e-18:
+        return FOREVER_S
+    return min(FOREVER_S, max(0.0, math.sqrt(along**2 + speed * (range_m**2 - abs(offset) ** 2)) - along) / speed)
+
+
+class Mobility:
+    def __init__(self, model: MobilityModel, nodes: Collection[str]) -> None:
+        """nodes: those that need a position. ConfigError for a trace that is broken or lacks one of them."""
+        self.model = model
+        self.tracks = load_tracks(Path(model.trace)) if model.trace is not None else {}
+        if self.tracks and (missing := [name for name in nodes if name not in self.tracks]):
+            has = printable(listed(sorted(self.tracks), 4), 200)
+            raise ConfigError(f"{model.trace}: no position of {listed(missing, 4)}, only of {has}; add rows, or rename the nodes in the trace")
+        self._movers: dict[str, Terminal | Track] = {}
+        self._radios: dict[str, LinkModel] = {}
+        self.detour_bytes = 0
+        """Between nodes with positions that were out of each other's range, and so over their uplinks."""
+
+    def add(self, name: str, terminal: Terminal | None, radio: LinkModel) -> None:
+        """A node that is neither in the cell nor in the trace is in nobody's range."""
+        if (mover := terminal or self.tracks.get(name)) is not None:
+            self._movers[name], self._radios[name] = mover, radio
+
+    def carries(self, sender: str, receiver: str, size_bytes: int, now: float) -> bool:
+        """Whether a frame takes the direct link."""
+        if sender == receiver or sender not in self._movers or receiver not in self._movers:
+            return False
+        direct = abs(self._movers[sender].place(now) - self._movers[receiver].place(now)) <= self.model.range_m
+        self.detour_bytes += 0 if direct else size_bytes
+        return direct
+
+    def contacts(self, name: str, now: float) -> dict[str, float]:
+        """Return node in range -> expected seconds, with the node itself."""
+        if (me := self._movers.get(name)) is None:
+            return {name: FOREVER_S}
+        here, velocity, reach = me.place(now), me.velocity(now), self.model.range_m
+        return {
+            other: contact_s(offset, mover.velocity(now) - velocity, reach)
+            for other, mover in self._movers.items()
+            if abs(offset := mover.place(now) - here) <= reach
+        }
+
+    def links(self, name: str, now: float) -> dict[str, Link]:
+        """Return the links that the node announces."""
+        radios = self._radios
+        return {
+            other: Link(radios[name].latency_s + radios[other].latency_s, min(radios[name].up_bytes_s, radios[other].down_bytes_s))
+            for other, seconds in self.contacts(name, now).items()
+            if other != name and seconds >= self.model.report_s
+        }

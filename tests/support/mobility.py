@@ -1,0 +1,22 @@
+"""Simulated fleets that follow a trace."""
+
+from fog_sim.campaign import chaos
+from fog_sim.costs import shares_backend
+from fog_sim.links import Fleet, MobilityModel
+from fog_sim.world import Simulation
+
+TWO_GROUPS = {1: [(0, 0)], 2: [(0, 10)], 3: [(0, 20)], 4: [(0, 1000)], 5: [(0, 1010)], 6: [(0, 1020)]}
+
+
+def on_a_line(folder, ways, backend=shares_backend, **options):
+    """ways: number of a node -> (seconds, metres east). The range is 50 m."""
+    trace = folder / "trace.csv"
+    trace.write_text("time_s,node,x_m,y_m\n" + "".join(f"{at},node-{node},{x},0\n" for node, way in ways.items() for at, x in way))
+    mobility = MobilityModel(range_m=50.0, trace=str(trace), report_s=1.0)
+    return Simulation(len(ways), Fleet(link=chaos.SLOW.link, d2d=chaos.SITES.d2d, node=chaos.QUICK.node, mobility=mobility), backend, **options)
+
+
+def finished(world, job):
+    status = world.run(job if isinstance(job, str) else world.submit(job), 600.0)
+    assert status["state"] == "finished", status["line"]
+    return status
