@@ -29,6 +29,7 @@ class TreeSearch:
         self._names = sorted(costs.places)
         self._left = EFFORT
         self._seen: dict[tuple[str | None, ...], float] = {}
+        self._visited: set[tuple[str | None, ...]] = set()
         self._best: tuple[tuple[float, float], Parents] = ((math.inf, 0.0), {})
 
     def best(self, standing: Parents | None = None) -> Parents:
@@ -96,7 +97,8 @@ class TreeSearch:
         if self._left <= 0:
             return
         price, before, names = self._price(parents), math.inf, Random(0).sample(self._names, len(self._names))
-        while price < before:
+        while price < before and (key := tuple(map(parents.get, self._names))) not in self._visited:
+            self._visited.add(key)
             before = price
             for name in names:
                 for changed in self._moves(parents, name):
@@ -105,6 +107,15 @@ class TreeSearch:
                     if (lower := self._price(changed)) < price:
                         parents, price = changed, lower
 
+    def _rerooted(self, parents: Parents, root: str) -> Parents:
+        """The same links below another root."""
+        turned, below = dict(parents), ""
+        for _ in parents:
+            turned[root], below, root = below, root, parents[root]
+            if not root:
+                break
+        return turned
+
     def _moves(self, parents: Parents, name: str) -> Iterator[Parents]:
         """Dissolve the node's cluster; or put the node below another, with or without its members, in its place, or above it."""
         if not (above := parents[name]):
@@ -112,6 +123,9 @@ class TreeSearch:
         inner, places = set(parents.values()), self._costs.places
         if name in inner:
             yield {each: above if head == name else head for each, head in parents.items()}
+        for root in self._roots[:ROOTS]:  # the node links the whole tree to a root without data
+            if root != name and root not in self._costs.training_s:
+                yield self._rerooted(parents, name) | {name: root, root: ""}
         for other in self._names:
             linked = other in places[name].known.links or name in places[other].known.links
             if other == name or not (other in inner or linked or len(self._names) <= 2 * ROOTS):
@@ -122,5 +136,7 @@ class TreeSearch:
                 yield {each: other if name in (each, head) else head for each, head in parents.items()}
             if other in inner:
                 yield {swap.get(each, each): swap.get(head, head) for each, head in parents.items()}
+            if not parents[other]:
+                yield self._rerooted(parents, name)
             if other == above or not parents[other]:
                 yield parents | {name: parents[other], other: name}

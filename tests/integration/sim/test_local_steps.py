@@ -24,7 +24,7 @@ def chosen(exchange_s=1.0, loss=1.0, training_s=10.0, budgets=Budgets(), **field
 
 
 def test_slow_links_lengthen_a_round_and_drifting_nodes_shorten_it():
-    assert [chosen(), chosen(exchange_s=16), chosen(loss=0.25)] == [round(factor * HORIZON**0.5) for factor in (1, 4, 0.25)]
+    assert [chosen(), chosen(exchange_s=16), chosen(loss=0.25)] == [round(factor * HORIZON**0.5) for factor in (1, 4, 0.125)]
     assert (chosen(exchange_s=1e9), chosen(training_s=1e30), chosen(training_s=0.0), chosen(loss=-3.0)) == (1000, 1, 10, 1)
 
 

@@ -1,8 +1,8 @@
 """`local_steps: auto`: a root chooses the steps of each round. Pure.
 
 A round of s steps costs c + a s, where c is the exchange and a one step. The nodes drift apart, so the round is worth only s / (1 + s / h) steps.
-Progress per cost is then highest at s = sqrt(h c / a). The horizon h follows from the loss: the further the nodes push their own loss below
-that with which each began the round, the more they fit only their own data, and the shorter it is.
+Progress per cost is then highest at s = sqrt(h c / a). The horizon h follows from the loss: the more of the nodes' own progress is lost when
+their models are averaged, the shorter it is.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Steps = Annotated[int, Meta(ge=1, le=MOST_STEPS)]
 TRAINING_S: Final = "training_s"
 """Number of an update: the seconds that its training took; of a cluster, those of its slowest node."""
 HORIZON: Final = 700.0
-"""h = HORIZON (mean loss / start loss)². Both the constant and the exponent are empirical."""
+"""h = HORIZON (mean loss of a round / start loss of the next)³. Both the constant and the exponent are empirical."""
 REMEMBERED: Final = 3
 """Rounds of whose times the median counts, so that one outage decides nothing."""
 
@@ -60,8 +60,9 @@ class StepChooser(Struct):
     deadline_s: float | None = None
     steps: int = FIRST_STEPS
     """Of the open round."""
+    last_loss: float = 0.0
     kept: float = 0.0
-    """Mean loss over start loss, smoothed over the rounds; 0 before the first."""
+    """The ratio of those losses, smoothed over the rounds. The first round compares its own two."""
     times: list[tuple[float, float]] = field(default_factory=list)
     """Seconds of (a step, the exchange) in the newest rounds."""
     power: tuple[float, float, float] = (0.0, 0.0, 0.0)
@@ -81,12 +82,12 @@ class StepChooser(Struct):
 
     def close(self, numbers: Numbers, round_s: float, now: float, nodes: int) -> Numbers:
         """Choose the steps of the next round from the loss and `pace_numbers` of this one; returns the numbers for its record."""
-        taken, start = self.steps, numbers.get(START_LOSS, 0.0)
-        kept = min(1.0, max(0.01, numbers.get("loss", 0.0) / start)) if start > 0 else 1.0
-        self.kept = sqrt(kept * (self.kept or kept))
+        taken, loss, start = self.steps, numbers.get("loss", 0.0), numbers.get(START_LOSS, 0.0)
+        kept = min(1.0, max(0.01, (self.last_loss or loss) / start)) if start > 0 else 1.0
+        self.kept, self.last_loss = sqrt(kept * (self.kept or kept)), loss
         if (training_s := min(round_s, numbers.get(TRAINING_S, 0.0))) > 1e-9:
             self.times = [*self.times, (training_s / taken, round_s - training_s)][-REMEMBERED:]
-            self.steps = max(1, round(min(MOST_STEPS, self._best(HORIZON * self.kept**2, now, max(1, nodes)))))
+            self.steps = max(1, round(min(MOST_STEPS, self._best(HORIZON * self.kept**3, now, max(1, nodes)))))
         return {"local_steps": float(taken)}
 
     def _best(self, horizon: float, now: float, nodes: int) -> float:

@@ -39,7 +39,7 @@ from fog_learning.protocols.tree.messages import Consensus, Line, More, Neighbou
 from fog_learning.protocols.tree.mixing import Epoch, sketch_seed
 from fog_learning.strategies.commands import merge, take
 
-TOLERANCE: Final = 0.6
+TOLERANCE: Final = 0.4
 """The default of `consensus.tolerance`."""
 ROUNDED: Final = 2.0**-20
 """Of a model's norm: what sixteen roundings to float32 can move it, on its way to the root. No turn lowers this."""

@@ -61,7 +61,7 @@ class Consensus(Struct, frozen=True, forbid_unknown_fields=True):
     stall_s: Positive = 30.0
     """After this many seconds of silence from a neighbour, the link to it is reported and dropped, and the consensus restarts."""
     tolerance: Positive | UnsetType = UNSET
-    """With `turns: auto`, the error that a cluster may pass on, as a fraction of the length of its mean update. If it is left out, it is 0.6."""
+    """With `turns: auto`, the error that a cluster may pass on, as a fraction of the length of its mean update. If it is left out, it is 0.4."""
 
     def idle(self) -> Iterator[Idle]:
         if self.graph != "geometric":
