@@ -67,6 +67,8 @@ nav:
           - how-to/large-models.md
           - how-to/privacy.md
           - how-to/stragglers.md
+          - how-to/auto-topology.md
+          - how-to/contributions.md
           - how-to/manage-jobs.md
           - how-to/python.md
       - Serve:
@@ -142,6 +144,7 @@ nav:
           - results/anomalies.md
       - The papers:
           - results/fog-learning.md
+          - results/proximity.md
           - results/decomposed-training.md
           - results/flexible-parallel-learning.md
           - results/network-aware-learning.md
