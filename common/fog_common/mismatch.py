@@ -225,6 +225,8 @@ def _words(kind: kinds.Type) -> str:
             return "true or false"
         case kinds.NoneType():
             return "null"
+        case kinds.LiteralType(values=[only]):
+            return str(only)
         case kinds.LiteralType():
             return f"one of {', '.join(str(option) for option in kind.values)}"
         case kinds.StrType():

@@ -95,7 +95,7 @@ def test_a_method_shows_its_keys_with_ranges(capsys: pytest.CaptureFixture[str])
     code, out, _ = run(capsys, "methods", "show", "fedavg", "--json")
     keys = {key["key"]: key for key in data_of(out)["keys"]}
     assert code == 0
-    assert keys["local_steps"]["type"] == "an integer ≥ 1"
+    assert keys["local_steps"]["type"] == "an integer ≥ 1 or auto"
     assert "FedSGD" in keys["local_steps"]["about"]
 
 

@@ -93,7 +93,7 @@ BAD = [
     ("method without name", {"method": "method: {local_steps: 3}"}, 2, "method: key 'name' is missing; `fogctl methods` lists what there is"),
     ("unknown method", {"method": "method: {name: fedavgg}"}, 2, "method.name: 'fedavgg'"),
     ("unknown key of the method", {"method": "method: {name: fedavg, local_step: 3}"}, 2, "method.local_step: unknown key, did you mean 'local_steps'?"),
-    ("wrong value for the method", {"method": "method: {name: fedavg, local_steps: 0}"}, 2, "method.local_steps: expected an integer ≥ 1, got 0"),
+    ("wrong value for the method", {"method": "method: {name: fedavg, local_steps: 0}"}, 2, "method.local_steps: expected an integer ≥ 1 or auto, got 0"),
     ("unknown model", {"model": "model: {name: mpl}"}, 3, "model.name"),
     ("unknown key of the model", {"model": "model: {name: mlp, depth: 3}"}, 3, "model.depth"),
     ("wrong value for the model", {"model": "model: {name: mlp, hidden: [0]}"}, 3, "model.hidden"),
