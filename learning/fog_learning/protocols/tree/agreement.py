@@ -208,7 +208,7 @@ class Agreement(Struct):
         if 0.0 < rules.max_error < self.error:
             further = self.turns
         elif self.measured and "step" in self.measured:
-            error = self._error_from(self._giver(part, len(self._pieces)) for part in self._pieces)
+            error = self._error_from(self._givers(self._pieces, len(self._pieces), self.epoch[-1]))
             if error <= max(self._rounding, (rules.tolerance or TOLERANCE) * self.measured["step"]) or self.error <= self._rounding:
                 return []
             further = self.turns // 4
@@ -231,17 +231,18 @@ class Agreement(Struct):
         return self._ask([part for part, asked in self.pulled.items() if asked == name and part not in self.slices], number) if self.intact else []
 
     def _ask(self, parts: list[int], number: int) -> list[Command]:
-        """Ask members that hold the result for these slices: each for its own, a random one for a whole."""
-        draws, of = self.draws(sorted(self.settled), number), len(self.pulled)
-        for part in parts:
-            self.pulled[part] = self._giver(part, of) or next(self.draws(self._holders(part), number) if self.parts else draws)
+        of = len(self.pulled)
+        self.pulled.update(zip(parts, self._givers(parts, of, number), strict=True))
         return [Send(self.pulled[part], Pull(self.epoch) if self.parts else Pull(self.epoch, part, of)) for part in parts]
 
-    def _giver(self, part: int, of: int) -> str:
-        """The owner of a slice, or with `turns: auto` the member that is nearest to the mean; '' if any will do."""
-        if of > 1 and not self.parts and self.members[part] in self.settled:
-            return self.members[part]
-        return min(self._holders(part), key=self._error_of) if self.rules.turns == "auto" else ""
+    def _givers(self, parts: Iterable[int], of: int, number: int) -> Iterator[str]:
+        """The owner of each slice, or else a random member that holds it. Choosing by error instead could favour one member's data in every round."""
+        draws = self.draws(sorted(self.settled), number)
+        for part in parts:
+            if self.parts:
+                yield next(self.draws(self._holders(part), number))
+            else:
+                yield self.members[part] if of > 1 and self.members[part] in self.settled else next(draws)
 
     def draws(self, holders: Sequence[str], number: int) -> Iterator[str]:
         """Random members of the sorted `holders` to ask in round `number`, a function of the seed."""
