@@ -52,6 +52,8 @@ class TreeHop(Struct, frozen=True):
     joules: float
     shared: tuple[tuple[str, float], ...]
     """(interface or uplink, seconds for which one message occupies it)."""
+    crossings: int = 0
+    """Uplinks that a message passes: two between nodes outside the cloud."""
 
 
 class TreeCosts:
@@ -87,7 +89,8 @@ class TreeCosts:
         crossing_s = sum(assumed.up_latency_s + seconds for _, seconds in uplinks)
         seconds = fixed_s + 2 * max(crossing_s, transfer_s(size, node, head, self._broker) - node.end_s - head.end_s)
         shared = (cpu, (f"link {head.node}", size / head.bytes_s), *uplinks)
-        return TreeHop("broker", seconds, adding_j + 2 * size * (node.byte_j + head.byte_j), shared)
+        crossings = 1 if "cloud" in (node.known.tier, head.known.tier) else 2
+        return TreeHop("broker", seconds, adding_j + 2 * size * (node.byte_j + head.byte_j), shared, crossings)
 
     def used(self, parents: Parents) -> Parents | None:
         """Return the nodes that count, each after its parent; None for a cycle or too many hops."""
@@ -104,7 +107,7 @@ class TreeCosts:
         return tree
 
     def cost(self, tree: Parents) -> tuple[Cost, float]:
-        """Return the cost of a tree from `used`, and the mean seconds of its trainers' ways. Its bytes are those that pass the broker."""
+        """Return the cost of a tree from `used`, and the mean seconds of its trainers' ways. Its bytes are those on uplinks."""
         hops, load = {name: self.hop(name, head) for name, head in tree.items() if head}, defaultdict[str, float](float)
         for hop in hops.values():
             for what, seconds in hop.shared:
@@ -118,7 +121,7 @@ class TreeCosts:
         seconds = max(evaluating_s + self.training_s.get(root.node, 0.0), *ends)
         joules = self._training_j + evaluating_s * root.core_w + sum([hop.joules for hop in hops.values()])
         joules += seconds * sum([self.places[name].idle_w for name in tree])
-        return Cost(seconds, joules, 2 * self.work.model_bytes * sum([hop.kind == "broker" for hop in hops.values()])), sum(ends) / len(ends)
+        return Cost(seconds, joules, 2 * self.work.model_bytes * sum([hop.crossings for hop in hops.values()])), sum(ends) / len(ends)
 
     @cached_property
     def _training_j(self) -> float:

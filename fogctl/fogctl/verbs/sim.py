@@ -263,6 +263,9 @@ def _result(setting: SimSetting, world: Simulation, status: JobStatus, real_s: f
     if radio is not None:
         data["radio"] = radio_data(radio)
         closing += radio_lines(radio)
+    if (mobility := world.broker.mobility) is not None:
+        data["detour_bytes"] = mobility.detour_bytes
+        closing.append(f"{size(mobility.detour_bytes)} went over the uplinks between nodes out of each other's range")
     lines = [*closing, *broker_lines(world.broker.bytes), f"{events} events in {real_s:.1f} s of real time; event log {digest}"]
     cells = {
         "seed": str(setting.seed),

@@ -62,7 +62,7 @@ def test_sites_make_clusters_and_a_flat_network_a_star():
 
 
 def test_the_root_goes_to_the_data_if_it_may_and_only_nodes_with_the_right_head(tmp_path):
-    world = on_a_line(tmp_path, TWO_GROUPS)
+    world = on_a_line(tmp_path, {number: [(0, number)] for number in range(1, 7)})
     assert tree(world, spec=job(roles={}))["nodes"][0]["node"] != "cloud-1"
     for number in range(1, 7):
         barred = ["head"] * (number != 2)

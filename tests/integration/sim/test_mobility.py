@@ -1,5 +1,7 @@
 """Nodes that move: traces, contacts, and consensus and offloading over the links that exist."""
 
+from pathlib import Path
+
 import pytest
 
 from fog_common.errors import ConfigError
@@ -12,6 +14,7 @@ from fog_sim.mobility import contact_s
 from fog_sim.standins import shares_ops
 from fog_sim.tracks import load_tracks
 from fog_sim.world import Simulation
+from support import cli
 from support.mobility import TWO_GROUPS, finished, on_a_line
 
 HEADER = "time_s,node,x_m,y_m\n"
@@ -86,3 +89,14 @@ def test_rows_move_only_between_nodes_in_range_and_stay_once_they_have_parted(tm
     rounds = world.coordinator.core.book["chaos"].history.after(0)
     assert {tuple(sorted(pair)) for each in rounds for pair in by_pair(each.record.numbers)} == {(0, 1)}
     assert (late := [each for each in rounds if each.at > 26]) and not any(by_pair(each.record.numbers) for each in late)
+
+
+def test_a_tree_chosen_for_bytes_avoids_the_detours_of_a_fixed_one(capsys):
+    def detour(*options):
+        example = Path(__file__).parents[3] / "examples" / "fog-auto.yaml"
+        return cli.data_of(cli.run(capsys, "sim", str(example), "--links", "mobile", "--set", "train.rounds=2", "--json", *options)[1])[
+            "detour_bytes"
+        ]
+
+    assert detour() == 0
+    assert detour("--set", "topology={layers: [{size: 2}]}", "--set", "placement=null") > 100_000
