@@ -123,17 +123,24 @@ def rabbitmq_cluster(lan: Path, hosts: Sequence[str], folder: Path) -> list[Engi
     return [Engine(folder / "epmd", ["epmd"], lambda: listens(hosts[0], port), **mapper), *map(node, hosts)]
 
 
+def find_postgres() -> str | None:
+    """Return the path of PostgreSQL's server: that of `make test-cluster`, or else the system's. Debian keeps it off the PATH."""
+    folders = [PREFIX / "bin", *sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)]
+    return shutil.which("postgres", path=os.pathsep.join(map(str, folders))) or shutil.which("postgres")
+
+
 def postgresql(folder: Path) -> tuple[Engine, str]:
     """The server and the URL of its database. It refuses to run as root, so the user nobody must then be able to reach the folder."""
+    if (server := find_postgres()) is None:
+        raise FileNotFoundError("PostgreSQL is not installed (apt-get install postgresql)")
     port, user = free_port(), "nobody" if os.geteuid() == 0 else None
     url = f"postgresql://fog:database-secret@127.0.0.1:{port}/postgres"
-    engine = Engine(folder, ["postgres", "-D", "data", "-h", "127.0.0.1", "-p", port, "-k", ""], lambda: count_rows(url), user)
+    engine = Engine(folder, [server, "-D", "data", "-h", "127.0.0.1", "-p", port, "-k", ""], lambda: count_rows(url), user)
     (folder / "password").write_text("database-secret")
     if user:
         shutil.chown(folder, user)
-    subprocess.run(
-        ["initdb", "-D", "data", "-U", "fog", "--pwfile=password", "-A", "scram-sha-256"], check=True, stdout=subprocess.DEVNULL, **engine.options
-    )
+    initdb = [str(Path(server).with_name("initdb")), "-D", "data", "-U", "fog", "--pwfile=password", "-A", "scram-sha-256"]
+    subprocess.run(initdb, check=True, stdout=subprocess.DEVNULL, **engine.options)
     return engine, url
 
 
