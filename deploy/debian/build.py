@@ -11,11 +11,13 @@ import gzip
 import hashlib
 import os
 import re
+import runpy
 import shlex
 import shutil
 import subprocess
 import sys
 import tempfile
+import time
 import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -27,7 +29,7 @@ HERE: Final = Path(__file__).resolve().parent
 ROOT: Final = HERE.parents[1]
 PYPROJECT: Final = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 PROJECT: Final = PYPROJECT["project"]
-VERSION: Final = re.findall(r'"(\d+\.\d+\.\d+)"', (ROOT / PYPROJECT["tool"]["hatch"]["version"]["path"]).read_text(encoding="utf-8"))[0]
+VERSION: Final[str] = runpy.run_path(str(ROOT / PYPROJECT["tool"]["hatch"]["version"]["path"]))["VERSION"]
 PINS: Final = (ROOT / "constraints.txt").read_text(encoding="utf-8").split()
 VENV: Final = "usr/lib/foglearn"
 LOCAL: Final = "/usr/local/lib/foglearn"
@@ -78,6 +80,7 @@ class Builder:
 
     def __init__(self, work: Path, wheel: Path, options: argparse.Namespace) -> None:
         self._work, self._wheel, self._options = work, wheel, options
+        self.version = debian_version(VERSION, ROOT)
         self._site = Path(VENV, f"lib/python{options.python}/site-packages")
         self._owners: dict[str, str] = {}
         """File of the environment -> the package that has it."""
@@ -92,7 +95,7 @@ class Builder:
         self._documents(name, tree)
         self._templates(name, tree)
         _settle(tree)
-        file = self._work / f"{name}_{VERSION}_{self._options.arch}.deb"
+        file = self._work / f"{name}_{self.version}_{self._options.arch}.deb"
         subprocess.run(["dpkg-deb", "--root-owner-group", "-Zgzip", "-z6", "--build", tree, file], check=True, stdout=subprocess.DEVNULL)
         shutil.rmtree(tree)
         return file.replace(out / file.name)
@@ -153,7 +156,7 @@ class Builder:
         listed = "".join(f"  {library.name} {library.version}\n" for library in libraries)
         _write(folder / "copyright", (HERE / "copyright").read_text(encoding="utf-8") + listed)
         date = email.utils.formatdate(int(os.environ.get("SOURCE_DATE_EPOCH", (ROOT / "CHANGELOG.md").stat().st_mtime)))
-        entry = f"foglearn ({VERSION}) stable; urgency=medium\n\n  * See CHANGELOG.md of the source.\n\n -- {MAINTAINER}  {date}\n"
+        entry = f"foglearn ({self.version}) stable; urgency=medium\n\n  * See CHANGELOG.md of the source.\n\n -- {MAINTAINER}  {date}\n"
         (folder / "changelog.gz").write_bytes(gzip.compress(entry.encode(), mtime=0))
         if "fogctl" in PACKAGES[name].programs:
             shutil.copytree(ROOT / "examples", tree / "usr/share/foglearn/examples", ignore=shutil.ignore_patterns("__pycache__", ".*"))
@@ -161,7 +164,7 @@ class Builder:
     def _templates(self, name: str, tree: Path) -> None:
         major, minor = self._options.python.split(".")
         values = {
-            "VERSION": VERSION,
+            "VERSION": self.version,
             "ARCH": self._options.arch,
             "MAINTAINER": MAINTAINER,
             "RUNTIME": f"python3 (>= {major}.{minor}~), python3 (<< {major}.{int(minor) + 1}), libc6 (>= 2.{GLIBC}), libgcc-s1, libstdc++6",
@@ -178,6 +181,15 @@ class Builder:
             if path.parent.name == "man1":
                 path.with_name(f"{path.name}.gz").write_bytes(gzip.compress(text.encode(), mtime=0))
                 path.unlink()
+
+
+def debian_version(version: str, checkout: Path) -> str:
+    """Spell a version so that apt sorts builds by the time of their commit, and before the release that they lead to."""
+    release, _, commit = version.partition(".dev0+g")
+    if not commit:
+        return version.replace(".dev", "~dev")
+    seconds = subprocess.check_output(["git", "-C", checkout, "log", "-1", "--format=%ct", "HEAD"], text=True)
+    return f"{release}~dev{time.strftime('%Y%m%d%H%M%S', time.gmtime(int(seconds)))}+g{commit}"
 
 
 def _trim(site: Path) -> None:
@@ -245,11 +257,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     sys.stdout.write(f"{wheel}\n")
     out = options.out / f"{options.arch}-python{options.python}"
     out.mkdir(exist_ok=True)
-    for stale in out.glob("foglearn-*.deb"):
-        if f"_{VERSION}_" not in stale.name:
-            stale.unlink()
     with tempfile.TemporaryDirectory(dir=options.out) as work:
         builder = Builder(Path(work), wheel, options)
+        for stale in out.glob("foglearn-*.deb"):
+            if f"_{builder.version}_" not in stale.name:
+                stale.unlink()
         for name in PACKAGES:
             if name != TORCH or options.torch != "none":
                 sys.stdout.write(f"{builder.build(name, out)}\n")

@@ -50,7 +50,7 @@ exec systemd-nspawn --boot --directory root --machine "$NAME" --register=no --ke
 
 def debs(arch: str = NATIVE, python: str = "3.11") -> list[Path]:
     """The files of `make packages`."""
-    files = sorted((ROOT / f"dist/{arch}-python{python}").glob(f"*_{version()}_*.deb"))
+    files = sorted((ROOT / f"dist/{arch}-python{python}").glob(f"*_{version().replace('.dev0', '~dev*')}_*.deb"))
     if not files:
         pytest.skip(f"no packages for {arch}; run `make packages ARCH={arch} PY={python}`")
     return files

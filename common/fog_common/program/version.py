@@ -1,13 +1,20 @@
-"""The version of foglearn, and those of installed packages."""
+"""The version of foglearn, and those of installed packages.
+
+The build runs this file to name the wheel, so it imports only the standard library.
+"""
 
 from __future__ import annotations
 
-VERSION = "0.2.0"
-"""The build reads it here, so that a source tree and an installation say the same."""
+import re
+from pathlib import Path
+from typing import Final
+
+_DECLARED: Final = "0.3.0.dev0"
+"""The version of a release, or that of the next one with `.dev0`."""
 
 
 def version(package: str = "foglearn") -> str:
-    """'' if the package is not installed."""
+    """Return the version of an installed package, or '' if it is not installed."""
     if package == "foglearn":
         return VERSION
     from importlib import metadata
@@ -16,3 +23,42 @@ def version(package: str = "foglearn") -> str:
         return metadata.version(package)
     except metadata.PackageNotFoundError:
         return ""
+
+
+def version_at(packages: Path, declared: str = _DECLARED) -> str:
+    """Return the version of the foglearn in a folder. Between releases it ends with the commit, as in `0.3.0.dev0+g1a2b3c4d`.
+
+    Args:
+        packages: The folder that holds `fog_common`: `site-packages`, or `common` in a checkout.
+        declared: The version that the source names.
+    """
+    if ".dev" not in declared:
+        return declared
+    if installed := next(packages.glob(f"foglearn-{declared}+*.dist-info"), None):
+        return installed.stem.removeprefix("foglearn-")
+    commit = _checked_out_commit(packages.parent) if packages.name == "common" else None
+    return f"{declared}+g{commit[:8]}" if commit else declared
+
+
+def _checked_out_commit(checkout: Path) -> str | None:
+    """Read the commit from git's files, since a service may have no git, or may not own the checkout."""
+    git = checkout / ".git"
+    if link := _read(git):  # in a worktree or a submodule, `.git` is a file that names the folder
+        git = checkout / link.removeprefix("gitdir: ")
+    head = _read(git / "HEAD")
+    if head.startswith("ref: "):
+        branch, shared = head.removeprefix("ref: "), git / _read(git / "commondir")
+        packed = [line.split()[0] for line in _read(shared / "packed-refs").splitlines() if line.endswith(f" {branch}")]
+        head = _read(shared / branch) or "".join(packed)
+    return head if re.fullmatch(r"[0-9a-f]{40,64}", head) else None
+
+
+def _read(file: Path) -> str:
+    try:
+        return file.read_text(encoding="utf-8", errors="replace").strip()
+    except OSError:
+        return ""
+
+
+VERSION: Final = version_at(Path(__file__).resolve().parents[2])
+"""The version of this program. One commit has the same version in a checkout, a wheel and a Debian package."""
