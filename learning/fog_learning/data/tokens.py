@@ -20,15 +20,21 @@ class TextTokenizer:
 
     def __init__(self, definition: str, max_tokens: int) -> None:
         try:
-            from tokenizers import Tokenizer
+            import tokenizers
         except ImportError:
             raise DataError("text models need the package tokenizers; pip install 'foglearn[text]'") from None
         try:
-            self._tokenizer = Tokenizer.from_str(definition)
-            self._tokenizer.no_padding()
-            self._tokenizer.enable_truncation(max_tokens)
+            tokenizer = tokenizers.Tokenizer.from_str(definition)
+            if hasattr(tokenizer, "compile"):  # from tokenizers 1.0 on, only the compiled form encodes
+                tokenizer.padding = None
+                tokenizer.truncation = tokenizers.Truncation(max_tokens)
+                tokenizer = tokenizer.compile()
+            else:
+                tokenizer.no_padding()
+                tokenizer.enable_truncation(max_tokens)
         except Exception as error:  # the library raises nothing narrower
             raise DataError(f"the model's tokenizer cannot be read: {str(error)[:200]}") from None
+        self._tokenizer = tokenizer
         self.max_tokens = max_tokens
 
     def __call__(self, texts: Sequence[str]) -> np.ndarray[Any, Any]:
