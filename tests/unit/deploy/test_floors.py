@@ -31,9 +31,15 @@ def test_a_missing_or_second_floor_is_refused(line: str, words: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("machine", "version", "allowed"), [("aarch64", "2.10.0+cpu", False), ("aarch64", "2.11.0", True), ("x86_64", "2.10.0", True)]
+    ("extra", "library", "crashing", "later"), [("torch", "torch", "2.10.0+cpu", "2.11.0"), ("tables", "pyarrow", "21.0.0", "22.0.0")]
 )
-def test_the_torch_that_crashes_on_a_pi_4_is_excluded_there(machine: str, version: str, allowed: bool) -> None:
-    lines = map(Requirement, tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["torch"])
-    apply = [each for each in lines if each.name == "torch" and (each.marker is None or each.marker.evaluate({"platform_machine": machine}))]
-    assert all(version in each.specifier for each in apply) == allowed
+def test_a_release_that_crashes_on_a_pi_4_is_excluded_there(extra: str, library: str, crashing: str, later: str) -> None:
+    lines = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"][extra]
+    requirements = [each for each in map(Requirement, lines) if each.name == library]
+
+    def allowed(version: str, machine: str) -> bool:
+        return all(version in each.specifier for each in requirements if each.marker is None or each.marker.evaluate({"platform_machine": machine}))
+
+    assert not allowed(crashing, "aarch64")
+    assert allowed(later, "aarch64")
+    assert allowed(crashing, "x86_64")
