@@ -7,14 +7,16 @@ from functools import cache
 from typing import Any
 
 import pytest
+from msgspec import convert
 from msgspec.msgpack import decode, encode
 from msgspec.structs import replace
 
-from compat.record_checkpoints import CHECKPOINTS, JOBS, Recording, difference, kept_rounds, load, resume
+from compat.record_checkpoints import CHECKPOINTS, JOBS, Outcome, Recording, difference, kept_rounds, load, resume
 from fog_agent.worker.hosting import current, program_of
 from fog_common.runtime import checkpoints as saves
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import method_of
+from support import recordings
 from support.recordings import still_used
 
 NAMES = sorted(f"{path.parent.name}/{path.stem}" for path in CHECKPOINTS.glob("v*/*.xz"))
@@ -83,12 +85,27 @@ def test_every_stored_field_is_read_and_every_awaited_op_exists(name):
 
 
 @pytest.mark.parametrize(("name", "way"), list(cases()))
-def test_a_resumed_job_keeps_its_rounds_and_ends_as_recorded(name, way):
+def test_a_resumed_job_keeps_its_rounds_and_ends_as_recorded(name, way, reference):
     recording = recorded(name)
     case, whole = recording.cases[way], recording.uninterrupted
     outcome = resume(recording, case)
     assert [row["round"] for row in outcome.history] == [row["round"] for row in whole.history]
     assert kept_rounds(outcome, whole) >= case.kept, "rounds that the checkpoints had closed were lost or run again"
     if recording.spec["name"] not in BY_LENGTH:
-        wrong = difference(outcome, case.deviating or whole)
+        wrong = reference.confirm(
+            difference(outcome, case.deviating or whole),
+            CHECKPOINTS / f"{name}.xz",
+            way,
+            lambda end: difference(outcome, convert(end, Outcome)),
+            compressed="compression" in recording.spec,
+        )
         assert not wrong, f"{name} ends otherwise than in the release that recorded it: {wrong}"
+
+
+def test_the_reference_resumes_both_kinds_of_recordings_on_this_processor(reference, tmp_path):
+    """Other tests ask it only where rounding differs, so on the recording's processor they would not notice that it is broken."""
+    recording = recorded("v3/fedavg-topk")
+    end = convert(reference.end_of(CHECKPOINTS / "v3/fedavg-topk.xz", "open"), Outcome)
+    assert not difference(resume(recording, recording.cases["open"]), end)
+    fleet = recordings.Recording(2, "fmtl", tmp_path)
+    assert not recordings.difference(reference.end_of(fleet.path, recordings.KILLED), fleet.models(recordings.ENDED))

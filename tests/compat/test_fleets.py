@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sqlite3
 from contextlib import closing
+from functools import partial
 from unittest.mock import ANY
 from urllib.request import urlopen
 
@@ -31,7 +32,7 @@ from fogctl import app
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.following import until_answering, whole_status
 from support.broker import needs
-from support.recordings import ENDED, KILLED, Recording, distance, lost, models_of, still_used
+from support.recordings import ENDED, KILLED, Recording, difference, distance, lost, models_of, still_used
 
 ALL = [(version, name) for version, jobs in JOBS.items() for name in jobs]
 LIVE = [(1, "fedavg"), (2, "sealed")]
@@ -114,7 +115,7 @@ def test_the_state_files_of_the_agents_open_whole(recording):
         assert lost(stored, msgspec.to_builtins(opened), node) == []
 
 
-def assert_went_on(recording, job, status, models):
+def assert_went_on(recording, reference, job, status, models):
     assert (status["state"], status["why"]) == ("finished", ""), (status["line"], status["problems"], status["waits"])
     assert [row["round"] for row in status["history"]] == list(range(1, job.rounds + 1))
     assert all("loss" in row for row in status["history"][1:])
@@ -124,7 +125,8 @@ def assert_went_on(recording, job, status, models):
     undisturbed = recording.models(ENDED)
     assert models and models.keys() == undisturbed.keys()
     if recording.name not in UNREPEATABLE:
-        assert max(distance(models[each], undisturbed[each]) for each in models) <= 1e-5
+        compare = partial(difference, models)
+        assert not reference.confirm(compare(undisturbed), recording.path, KILLED, compare, compressed="compression" in job.spec)
 
 
 def assert_same_figures(recording, status):
@@ -140,13 +142,13 @@ def assert_same_figures(recording, status):
 
 
 @pytest.mark.parametrize(("version", "name"), [each for each in ALL if each != (2, "sealed")])
-def test_the_job_goes_on_in_a_simulated_fleet(recording):
+def test_the_job_goes_on_in_a_simulated_fleet(recording, reference):
     job, world = recording.job(KILLED), recording.simulation()
     assert world.coordinator.core.aside == ()
     assert_same_figures(recording, shown(whole_status(world.coordinator, ENDED)))
     world.run(KILLED, 600.0)
     models = models_of(world.coordinator.core.book[KILLED].job, world.coordinator.results.get(KILLED), world.coordinator.files)
-    assert_went_on(recording, job, shown(whole_status(world.coordinator, KILLED)), models)
+    assert_went_on(recording, reference, job, shown(whole_status(world.coordinator, KILLED)), models)
 
 
 @pytest.mark.parametrize(("version", "name"), [(1, name) for name in ("fedavg", "centralized", "fcddt", "fog", "gossip")])
@@ -160,7 +162,7 @@ def test_a_job_of_version_1_that_is_cancelled_at_once_leaves_its_model(recording
 
 
 @pytest.mark.parametrize(("version", "name"), [each if each in LIVE else pytest.param(*each, marks=pytest.mark.slow) for each in ALL])
-def test_the_job_goes_on_in_a_live_fleet(recording):
+def test_the_job_goes_on_in_a_live_fleet(recording, reference):
     """A sealed fleet gets a new CA and new keys, and its serving job answers again."""
     needs("mosquitto", find_mosquitto())
     sealed = recording.name == "sealed"
@@ -183,4 +185,4 @@ def test_the_job_goes_on_in_a_live_fleet(recording):
             with urlopen(f"{server.url}/v2/models/{ENDED}/infer", json.dumps({"inputs": [row]}).encode(), PATIENCE_S) as reply:
                 answer = json.load(reply)
             assert (answer["model_version"], answer["outputs"][0]["shape"]) == ("1", [1, 10])
-    assert_went_on(recording, recording.job(KILLED), status, recording.models(KILLED))
+    assert_went_on(recording, reference, recording.job(KILLED), status, recording.models(KILLED))

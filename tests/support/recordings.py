@@ -18,10 +18,10 @@ from fog_common.files.folder import FileFolder
 from fog_common.files.store import FileStore
 from fog_common.runtime import checkpoints
 from fog_common.runtime.machine import Blob
-from fog_common.wire import tensors
 from fog_coordinator.shell.journal import Journal
 from fog_coordinator.state.effects import Tables
 from fog_coordinator.state.jobs import Job, decode_job
+from fog_learning.core.arrays import Arrays, widened
 from fog_learning.protocols.star.server import Server, Tally
 from fog_learning.protocols.star.trainer import Trainer
 from fog_learning.training.backends.torch import TorchBackend
@@ -31,6 +31,7 @@ from fog_sim.shape import NodePlace
 from fog_sim.world import Simulation
 
 KILLED, ENDED = "killed", "ended"
+TOLERANCE = 1e-5
 
 
 def _live_ops(job, slots, roster_size):
@@ -43,7 +44,8 @@ class Recording:
 
     def __init__(self, version: int, name: str, folder: Path) -> None:
         self.version, self.name, self.folder = version, name, folder
-        with tarfile.open(FLEETS / f"v{version}" / f"{name}.tar.xz") as archive:
+        self.path = FLEETS / f"v{version}" / f"{name}.tar.xz"
+        with tarfile.open(self.path) as archive:
             archive.extractall(folder, filter="data")
         write_table(folder / "data")
         self.said = json.loads((folder / "ended.json").read_text())
@@ -102,9 +104,15 @@ def models_of(job: Job, shared: bytes, files: FileStore) -> dict[int | None, byt
 
 def distance(one: bytes, other: bytes) -> float:
     """The largest difference between the weights of two results, which must have the same tensors."""
-    first, second = ({each.name: np.frombuffer(each.buffer, np.float32) for each in tensors.unpack(content)} for content in (one, other))
-    assert first.keys() == second.keys()
-    return max(float(np.abs(first[name] - second[name]).max()) for name in first)
+    first, second = Arrays.decode(one), Arrays.decode(other)
+    assert {name: (each.dtype, each.shape) for name, each in first.items()} == {name: (each.dtype, each.shape) for name, each in second.items()}
+    return float(np.max([np.abs(widened(first[name]) - widened(second[name])).max() for name in first]))
+
+
+def difference(models: dict[int | None, bytes], wanted: dict[int | None, bytes]) -> str:
+    """Say how two results of `models_of` differ by more than rounding; '' if they do not."""
+    largest = np.max([distance(models[slot], wanted[slot]) for slot in wanted])
+    return "" if largest <= TOLERANCE else f"a weight differs by {largest:.3g}"
 
 
 def lost(stored, opened, where=""):

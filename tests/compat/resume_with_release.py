@@ -1,0 +1,51 @@
+"""Resume recordings with the code of release 0.2.0. `reference.py` starts this script, and its imports come from that release, not this checkout.
+
+It reads pickled requests `(path of a recording, case)` from standard input, and answers each with the pickled end of the job.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import sys
+import tempfile
+import traceback
+from pathlib import Path
+
+import msgspec
+
+from compat.record_checkpoints import load, resume
+from support import recordings
+
+
+def resume_checkpoints(path: Path, case: str) -> object:
+    os.chdir(path.parents[1])
+    recording = load(path)
+    return msgspec.to_builtins(resume(recording, recording.cases[case]))
+
+
+def resume_fleet(path: Path, job: str) -> object:
+    recordings.FLEETS = path.parents[1]
+    with tempfile.TemporaryDirectory() as folder:
+        os.environ["FOGLEARN_DATA"] = f"{folder}/data"
+        world = recordings.Recording(int(path.parent.name[1:]), path.name.removesuffix(".tar.xz"), Path(folder)).simulation()
+        status = world.run(job, 600.0)
+        assert status["state"] == "finished", status["line"]
+        models = recordings.models_of(world.coordinator.core.book[job].job, world.coordinator.results.get(job), world.coordinator.files)
+        return {slot: bytes(model) for slot, model in models.items()}
+
+
+def main() -> None:
+    while sys.stdin.buffer.peek():
+        path, case = pickle.load(sys.stdin.buffer)
+        try:
+            end = (resume_fleet if path.endswith(".tar.xz") else resume_checkpoints)(Path(path), case)
+        except Exception:
+            traceback.print_exc()
+            end = None
+        pickle.dump(end, sys.stdout.buffer)
+        sys.stdout.buffer.flush()
+
+
+if __name__ == "__main__":
+    main()
