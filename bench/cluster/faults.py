@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar
 
 import foglearn
 from bench.cluster.engines import wait_until
-from bench.cluster.fleet import ClusterFleet
+from bench.cluster.fleet import ClusterFleet, StandbyFleet
 from fog_common.errors import Unreachable
 from foglearn.following import brief, whole_status
 
@@ -26,7 +26,7 @@ T = TypeVar("T")
 FAULTS: Final = ("broker node", "leader killed", "leader frozen", "database", "store")
 
 
-def job_file(fleet: ClusterFleet, name: str, rounds: int, seed: int = 0) -> dict[str, Any]:
+def job_file(fleet: StandbyFleet, name: str, rounds: int, seed: int = 0) -> dict[str, Any]:
     model = {"name": "mlp", "hidden": [32]}
     return {
         "name": name,
@@ -51,7 +51,7 @@ def check_whole(job: foglearn.Job, file: dict[str, Any], stopped: bool = False) 
     return digest
 
 
-def check_downloads(fleet: ClusterFleet, digests: dict[str, str]) -> None:
+def check_downloads(fleet: StandbyFleet, digests: dict[str, str]) -> None:
     """digests: job -> that of its result, which is also the only version of the model of that name."""
     with fleet.connect() as operator:
         for name, digest in digests.items():

@@ -1,4 +1,4 @@
-"""The set-up of docs/how-to/cluster.md on one machine: the files of `fogctl broker init --rabbitmq`, two coordinators and agents, all real processes."""
+"""The set-up of docs/how-to/cluster.md on one machine: the files of `fogctl broker init`, two coordinators and agents, all real processes."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.program.ports import free_port
 from fog_common.wire.api.fleet import Pong
 from fog_common.wire.api.verbs import Ping
+from fog_coordinator.shell.config import StoreConfig
 from foglearn.fleet import broker_folder
 from foglearn.fleet.broker_folder import Member
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
@@ -28,37 +29,20 @@ from foglearn.keys import write_new_key
 COORDINATORS: Final = ("first", "second")
 
 
-class ClusterFleet(TlsFleet):
-    def __init__(self, folder: Path, agents: int, members: Sequence[Member] = (), **options: Any) -> None:
-        """members: further users, which run nothing."""
+class StandbyFleet(TlsFleet):
+    """Two coordinators on one mosquitto, with the journal in PostgreSQL and the files in a shared folder."""
+
+    def __init__(self, folder: Path, agents: int, **options: Any) -> None:
         super().__init__(folder, agents, log_level="INFO", **options)
-        self.hosts, self.ports = engines.loopback_hosts(3), {name: free_port() for name in COORDINATORS}
-        nodes = [Member(node, "node", *place) for node, place in self.places().items()]
-        everybody = [Member(COORDINATOR, "coordinator"), Member("operator", "operator"), *nodes, *members]
-        self.password_port = broker_folder.write(self.lan, self.hosts[0], self.fleet, everybody, hosts=self.hosts)["ports"]["passwords"]
-        self.mapper, *self.nodes = engines.rabbitmq_cluster(self.lan, self.hosts, folder)
+        self.ports = {name: free_port() for name in COORDINATORS}
         self.database, self.journal = engines.postgresql(folder / "postgresql")
-        self.store, self.store_config = engines.seaweedfs(folder / "seaweedfs", self.identities)
-        self.engines = [self.mapper, *self.nodes, self.database, self.store]
+        self.store_config = StoreConfig(str(folder / "shared"))
+        (folder / "shared").mkdir(exist_ok=True)
+        self.engines = [self.database]
         self.operator_file = self.lan / Member("operator", "operator").file
 
-    def __enter__(self) -> Self:
-        """The engines must run already."""
-        if not self.signing_key.exists():
-            write_new_key(self.signing_key)
-        try:
-            self.mend()
-            if self._start_agents:
-                if self._backend == "torch":
-                    self.start_spawner()
-                for node in (CLOUD_NODE, *self.agents):
-                    self.start_agent(node)
-                with self.client() as client:
-                    self.wait_for_nodes(client, len(self.agents) + 1)
-        except BaseException:
-            self.close()
-            raise
-        return self
+    def start_coordinator(self) -> None:
+        self.mend()
 
     def mend(self) -> None:
         """Start what was killed, and wait until one coordinator serves and the other stands by."""
@@ -96,6 +80,39 @@ class ClusterFleet(TlsFleet):
     def ping(self, timeout_s: float = 1.0) -> Pong:
         with self.client(timeout_s) as client:
             return client.ask(Ping())
+
+
+class ClusterFleet(StandbyFleet):
+    """With three RabbitMQ nodes in place of mosquitto, and an S3 store in place of the folder."""
+
+    def __init__(self, folder: Path, agents: int, members: Sequence[Member] = (), **options: Any) -> None:
+        """members: further users, which run nothing."""
+        super().__init__(folder, agents, **options)
+        self.hosts = engines.loopback_hosts(3)
+        nodes = [Member(node, "node", *place) for node, place in self.places().items()]
+        everybody = [Member(COORDINATOR, "coordinator"), Member("operator", "operator"), *nodes, *members]
+        self.password_port = broker_folder.write(self.lan, self.hosts[0], self.fleet, everybody, hosts=self.hosts)["ports"]["passwords"]
+        self.mapper, *self.nodes = engines.rabbitmq_cluster(self.lan, self.hosts, folder)
+        self.store, self.store_config = engines.seaweedfs(folder / "seaweedfs", self.identities)
+        self.engines = [self.mapper, *self.nodes, self.database, self.store]
+
+    def __enter__(self) -> Self:
+        """The engines must run already."""
+        if not self.signing_key.exists():
+            write_new_key(self.signing_key)
+        try:
+            self.mend()
+            if self._start_agents:
+                if self._backend == "torch":
+                    self.start_spawner()
+                for node in (CLOUD_NODE, *self.agents):
+                    self.start_agent(node)
+                with self.client() as client:
+                    self.wait_for_nodes(client, len(self.agents) + 1)
+        except BaseException:
+            self.close()
+            raise
+        return self
 
     def _broker_section(self, site: str = CLOUD_SITE) -> dict[str, Any]:
         return {"hosts": self.hosts, "port": self.broker_config.port}
