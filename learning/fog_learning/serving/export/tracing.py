@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -78,7 +80,7 @@ def exported(
 ) -> Any:
     """Run torch's exporter, and return the ModelProto. Raises ConfigError with the reason, in which the module is called `title`."""
     try:
-        with quiet_export():
+        with quiet_export(), _without_transformers_checks():
             return torch.onnx.export(
                 module, example, dynamo=True, opset_version=opset, input_names=inputs, output_names=outputs, dynamic_shapes=free_axes, verbose=False
             ).model_proto
@@ -86,6 +88,21 @@ def exported(
         cause = str(error.__cause__ or error).strip().partition("\n")[0][:300]
         why = "its control flow depends on data; write forward without Python branches on tensor values" if "data-dependent" in cause else cause
         raise ConfigError(f"torch cannot export {title}: {why}") from None
+
+
+@contextmanager
+def _without_transformers_checks() -> Iterator[None]:
+    """Leave out the assertions on tensors in models of transformers, such as its detectors. ONNX has no operator for them."""
+    name = "TRANSFORMERS_DISABLE_TORCH_CHECK"
+    before = os.environ.get(name)
+    os.environ[name] = "1"
+    try:
+        yield
+    finally:
+        if before is None:
+            del os.environ[name]
+        else:
+            os.environ[name] = before
 
 
 def _inputs(learner: str, module: nn.Module, example: Any) -> dict[str, Tensor]:
