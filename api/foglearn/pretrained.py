@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
@@ -43,7 +44,7 @@ def with_base(
     if not is_pretrained(model := spec.get("model", {})) or (section := pretrained_of(model)) is None:
         return spec
     try:
-        source, file = _pulled(section.source, client) if section.in_registry else _packed(section.source, note)
+        source, file = _pulled(section.source, client) if section.in_registry else _packed(section.source, push, note)
         description = read_description(base_cache().path(file.digest), source)
     except ConfigError as error:
         raise ConfigError(f"model.source: {error}") from None
@@ -57,12 +58,13 @@ def with_base(
     if push and client is not None and not section.in_registry:
         name = re.sub(r"[^a-z0-9]+", "-", f"base-{source.partition('@')[0].rpartition('/')[2].lower()}")[:32].rstrip("-")
         named, source = source, push_weights(client, name, base_cache().path(file.digest)).model
-        note(f"{named} is in the registry as {source}")
+        licence = "" if description.provenance is UNSET else f" (licence: {description.provenance.licence_text})"
+        note(f"{named} is in the registry as {source}{licence}")
     base = msgspec.json.decode(msgspec.json.encode(PinnedBase(file, description.width, image)))
     return {**spec, "model": {**model, "source": source, "base": base}}
 
 
-def _packed(source: str, note: Callable[[str], None]) -> tuple[str, StoredFile]:
+def _packed(source: str, for_registry: bool, note: Callable[[str], None]) -> tuple[str, StoredFile]:
     """(the source without any path of this machine, its base)."""
     if not all(map(find_spec, ("torch", "transformers"))):
         raise ConfigError(f"to fetch {source}, this machine needs transformers and torch: pip install 'foglearn[models]'")
@@ -71,7 +73,8 @@ def _packed(source: str, note: Callable[[str], None]) -> tuple[str, StoredFile]:
     checkpoint = Checkpoint(source, note)  # before the slow imports, so that a wrong name fails at once
     from fog_learning.models.pretrained.packing import pack
 
-    return Path(source).resolve().name.replace(":", "-") if Path(source).is_dir() else source, pack(checkpoint, source)
+    file = pack(checkpoint, source, checkpoint.provenance() if for_registry else UNSET)
+    return Path(source).resolve().name.replace(":", "-") if Path(source).is_dir() else source, file
 
 
 def _pulled(source: str, client: Client | None) -> tuple[str, StoredFile]:

@@ -14,6 +14,8 @@ from importlib.util import decode_source, find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from fog_common import config
 from fog_common.config import suggest
 from fog_common.errors import ConfigError, TooLarge, WireError
@@ -292,7 +294,14 @@ def check_base(file: Path) -> None:
 
 
 def push_weights(client: Client, name: str, file: Path) -> Pushed:
-    return client.ask(PushWeights(name, upload(client, file)))
+    """Upload weights as the next version of `name`. A pretrained base takes its provenance along."""
+    from fog_learning.models.pretrained.base_file import read_description
+
+    request = PushWeights(name, upload(client, file))
+    try:
+        return client.ask(replace(request, provenance=read_description(file, name).provenance))
+    except ConfigError:  # the file is plain weights, or a coordinator of 0.2.0 refuses the field
+        return client.ask(request)
 
 
 def signed_module(file: Path, name: str, factory: str, key: Path | None, unsigned: bool) -> tuple[ShippedModule, bytes]:

@@ -31,13 +31,14 @@ def test_photos_on_the_nodes_become_a_model_that_answers_a_jpeg(tmp_path, capsys
         photos = write_photos(tmp_path / f"data/parts/agent-{at}", seed=at)
     photo, data = photos / "red/red-3.jpg", {"name": "parts", "local": True}
     (photos / "red/half.jpg").write_bytes(photo.read_bytes()[:-500])
-    checkpoint(tmp_path / "tiny", "resnet")
+    (checkpoint(tmp_path / "tiny", "resnet") / "README.md").write_text("---\nlicense: mit\n---\n")
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path / "data"))
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     with operated_fleet(tmp_path / "fleet") as (fleet, _), foglearn.connect() as api:
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "operator"))  # the nodes have only the registry
         fogctl(capsys, "device", "add", "cam-1", "--site", "home")
         model = trained(tmp_path, capsys, "parts", {"name": "pretrained", "source": "tiny", "classes": 3}, data)
+        assert fogctl(capsys, "model", "show", "parts")["version"]["provenance"]["licence"] == "mit"
         assert "1 file (red/half.jpg), which is truncated" in json.dumps(fogctl(capsys, "job", "logs", "parts"))
         check_photos(url := served(capsys, "parts"), model, photo)
         tensor = http.InferInput("input", [2], "BYTES").set_data_from_numpy(np.array([photo.read_bytes()] * 2, object))

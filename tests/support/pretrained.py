@@ -1,4 +1,4 @@
-"""Tiny checkpoints of transformers with random weights, and photos and texts that even they can tell apart."""
+"""Photos and texts that even a tiny checkpoint with random weights can tell apart, and jobs that train on them."""
 
 from __future__ import annotations
 
@@ -16,34 +16,12 @@ import numpy as np
 from PIL import Image
 
 import foglearn
+from support.checkpoints import WORDS
+from support.checkpoints import checkpoint as checkpoint  # noqa: PLC0414
 from support.example_projects import fogctl
 
 COLOURS = {"blue": (40, 60, 200), "green": (40, 190, 60), "red": (210, 50, 40)}
 SIZES = ((64, 48), (48, 64), (33, 33), (320, 240))
-WORDS = {"fault": ["leak", "noise", "smoke", "crack"], "fine": ["clean", "quiet", "steady", "dry"]}
-
-
-def checkpoint(folder: Path, kind: str, **saving) -> Path:
-    """kind: vit, resnet or bert. Each is saved with a classifier of its own, as most on the hub are."""
-    import torch
-    import transformers as t
-
-    torch.manual_seed(0)
-    small = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 32, "initializer_range": 0.2}
-    if kind == "bert":
-        vocabulary = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", ",", *WORDS["fault"], *WORDS["fine"]]
-        t.BertForMaskedLM(t.BertConfig(vocab_size=len(vocabulary), max_position_embeddings=128, **small)).save_pretrained(folder, **saving)
-        t.BertTokenizer(vocab={word: at for at, word in enumerate(vocabulary)}).save_pretrained(folder)
-        return folder
-    if kind == "vit":
-        model = t.ViTForImageClassification(t.ViTConfig(image_size=32, patch_size=8, **small))
-        processor = {"image_processor_type": "ViTImageProcessor", "size": 32}
-    else:
-        model = t.ResNetForImageClassification(t.ResNetConfig(embedding_size=8, hidden_sizes=[16], depths=[1], layer_type="basic"))
-        processor = {"feature_extractor_type": "ConvNextFeatureExtractor", "size": 28, "image_mean": [0.4, 0.5, 0.6], "image_std": [0.2, 0.3, 0.4]}
-    model.save_pretrained(folder, **saving)
-    (folder / "preprocessor_config.json").write_text(json.dumps(processor))
-    return folder
 
 
 def write_photos(folder: Path, each: int = 10, seed: int = 0) -> Path:

@@ -136,7 +136,8 @@ def push_weights(core: Core, now: float, user: str, question: PushWeights) -> Pu
     check_model_name(core.models, question.model)
     if same := next((version for version in core.models.versions(question.model) if version.source == question.file), None):
         return Pushed(model=same.ref, repeated=True)
-    return Pushed(model=core.registrar.add(now, ModelVersion(name=question.model, source=question.file, user=user, is_base=True)).ref)
+    base = ModelVersion(name=question.model, source=question.file, user=user, is_base=True, provenance=question.provenance)
+    return Pushed(model=core.registrar.add(now, base).ref)
 
 
 def _check_uploaded(core: Core, file: StoredFile) -> None:

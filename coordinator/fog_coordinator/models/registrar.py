@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from fog_common.ids import COORDINATOR
-from fog_common.wire.api.models import ModelVersion, files_of
+from fog_common.wire.api.models import ModelVersion, Provenance, files_of
 from fog_common.wire.api.verbs import PushModel, RemoveModel
 from fog_common.wire.serving import Export, StoredFile
 from fog_common.wire.text import printable
@@ -24,6 +24,7 @@ from fog_coordinator.state.audit import Audit
 from fog_coordinator.state.job_table import Entry
 from fog_coordinator.state.operators import Operators
 from fog_learning.core.source_contributions import without_parts
+from fog_learning.job.pretrained import pretrained_of
 
 ADOPTION_S: Final = 300.0
 """Time after a start in which the versions from before it stay: nodes may still bring a job that the journal lacks, and that serves one."""
@@ -68,7 +69,7 @@ class Registrar:
         """The files are stored. No effect is emitted, so that the rows share one transaction with the end of the job."""
         job = entry.job
         if files.model is not None:
-            version = self.add(now, _version_of(entry, files.model))
+            version = self.add(now, replace(_version_of(entry, files.model), provenance=self._base_provenance(entry)))
             job.registered_as = version.number
             self._fleet_state.log(now, job, f"its model is {version.ref} in the registry")
         job.own = files.own
@@ -101,6 +102,11 @@ class Registrar:
         self._spared_until = self._spared_until or now + ADOPTION_S
         if now >= self._spared_until:
             self._spared.clear()
+
+    def _base_provenance(self, entry: Entry) -> Provenance | UnsetType:
+        if (section := pretrained_of(entry.file.model)) is None:
+            return UNSET
+        return next((version.provenance for version in self._models if version.source == section.pinned.file), UNSET)
 
     def _take_export(self, version: ModelVersion, export: Export, user: str) -> None:
         if export.precision == "float32" and not needs_torch(version) and export.exit_table is None:

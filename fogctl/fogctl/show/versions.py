@@ -55,6 +55,10 @@ def _facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
     yield "from", f"job {version.job}: {version.method}, after round {version.rounds}" if version.job else "a push"
     yield "parent", version.parent or ""
     yield "reason", version.reason or ""
+    if version.provenance is not UNSET:
+        of_base = "" if version.is_base else "base's "
+        yield f"{of_base}source", version.provenance.source_text
+        yield f"{of_base}licence", version.provenance.licence_text
     yield "file", f"{version.format}, {size(version.source.size_bytes)}"
     yield "digest", version.source.digest
     if version.module is not None:

@@ -15,14 +15,21 @@ from safetensors.numpy import load_file
 
 import foglearn
 from fog_common.errors import ConfigError, FogError
+from fog_common.wire.api.models import Provenance
+from fog_common.wire.api.verbs import ReadModel
 from fog_learning.core.job_reader import job_from, load_job
 from fog_learning.data.pixels import fitted
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.models.pretrained import network
+from fog_learning.models.pretrained.base_file import base_cache, read_description
+from fog_learning.models.pretrained.hub import Checkpoint
 from fog_learning.training.backends.torch import TorchBackend
+from fogctl.show.versions import version_lines
 from foglearn.pretrained import with_base
 from support.example_projects import fogctl
+from support.operated import Operated
 from support.pretrained import checkpoint, write_photos, write_texts
+from support.terminal import SimClient
 
 
 @pytest.fixture(scope="module")
@@ -67,6 +74,23 @@ def test_the_features_are_those_of_transformers_with_its_own_preprocessing(home,
     expected = output.last_hidden_state[:, 0] if kind == "vit" else output.pooler_output.flatten(1)
     ours = network.load_backbone(section, {})(torch.tensor(fitted(image, section.base.image)[None]))
     assert torch.allclose(ours, expected * network.FEATURE_NORM / expected.norm(), atol=1e-3)
+
+
+def test_a_backbone_without_a_classifier_class_gives_its_own_features(home, tmp_path):
+    """transformers has DINOv3's image processor only for torchvision. It stretches bilinearly, and normalises with ImageNet's statistics."""
+    from transformers import AutoModel
+
+    folder, image = checkpoint(tmp_path / "dinov3", "dinov3"), Image.open(home / "photos/red/red-1.jpg")
+    section = pretrained_of(with_base(job(folder))["model"])
+    pixels = (np.asarray(image.resize((32, 32), Image.Resampling.BILINEAR)) / 255 - (0.485, 0.456, 0.406)) / (0.229, 0.224, 0.225)
+    expected = AutoModel.from_pretrained(folder)(torch.tensor(pixels.transpose(2, 0, 1)[None]).float()).pooler_output
+    ours = network.load_backbone(section, {})(torch.tensor(fitted(image, section.base.image)[None]))
+    assert torch.allclose(ours, expected * network.FEATURE_NORM / expected.norm(), atol=1e-3)
+
+
+def test_a_backbone_with_random_features_is_refused(tmp_path):
+    with pytest.raises(ConfigError, match="its features are random"):
+        with_base(job(checkpoint(tmp_path / "mae", "vit_mae")))
 
 
 @pytest.mark.parametrize(("augment", "computed"), [([], [24, 0, 0]), (["flip", "crop"], [24, 24, 24])])
@@ -155,6 +179,7 @@ def configured(folder, **keys):
         (lambda folder: (folder / "preprocessor_config.json").unlink(), "no preprocessor_config.json"),
         (lambda folder: configured(folder, auto_map={"AutoModel": "mine.Model"}), "code of its own"),
         (lambda folder: configured(folder, model_type="whisper"), "no image or text encoder"),
+        (lambda folder: configured(folder, model_type="maskformer"), "no image or text encoder"),
         (lambda folder: configured(folder, num_hidden_layers=2), "its weights lack"),
     ],
 )
@@ -162,6 +187,57 @@ def test_a_checkpoint_that_cannot_be_used_gets_its_own_sentence(home, tmp_path, 
     spoil(folder := shutil.copytree(home / "vit", tmp_path / "vit"))
     with pytest.raises(ConfigError, match=sentence):
         with_base(job(folder))
+
+
+@pytest.fixture
+def licensed(home, tmp_path):
+    (shutil.copytree(home / "vit", tmp_path / "vit") / "README.md").write_text("---\nlicense: cc-by-nc-4.0\n---\n")
+    return tmp_path / "vit"
+
+
+def test_a_model_card_does_not_change_the_base_that_a_simulations_result_needs(home, licensed):
+    assert with_base(job(licensed))["model"]["base"] == with_base(job(home / "vit"))["model"]["base"]
+
+
+def test_the_licence_goes_into_the_base_and_the_registry(licensed):
+    client, notes = SimClient(Operated(1)), []
+    file = pretrained_of(with_base(job(licensed), client, push=True, note=notes.append)["model"]).base.file
+    assert read_description(base_cache().path(file.digest), "base").provenance == Provenance(licence="cc-by-nc-4.0")
+    assert notes == ["vit is in the registry as base-vit:1 (licence: cc-by-nc-4.0)"]
+    assert ["licence", "cc-by-nc-4.0"] in [line.split() for line in version_lines(client.ask(ReadModel("base-vit")))]
+
+
+def test_a_coordinator_that_knows_no_provenance_still_gets_the_base(licensed, monkeypatch):
+    client = SimClient(Operated(1))
+    ask = client.ask
+
+    def ask_older_coordinator(request, *arguments, **options):
+        if getattr(request, "provenance", None):
+            raise ConfigError("provenance: unknown key; allowed: file, model")
+        return ask(request, *arguments, **options)
+
+    monkeypatch.setattr(client, "ask", ask_older_coordinator)
+    assert with_base(job(licensed), client, push=True)["model"]["source"] == "base-vit:1"
+
+
+@pytest.mark.parametrize(
+    ("card", "shown"),
+    [
+        (b"---\nlicense: mit\ntags:\n- vision\n---\n# Model\n---\nlicense: other\n---\n", "mit"),
+        (b"\xef\xbb\xbf\r\n---\r\nlicense: mit\r\n---\r\ncaf\xe9", "mit"),
+        (b"---\nlicense: [mit, apache-2.0]\n---", "mit, apache-2.0"),
+        (b"---\nlicense: other\nlicense_name: dinov3-license\nlicense_link: LICENSE.md\n---\n", "dinov3-license, LICENSE.md"),
+        (b"---\nlicense: " + b"x" * 999 + b"\n---\n", "x" * 255),
+        (b"---\nlicense: {a: b}\n---\n", None),
+        (b"---\nlicense: [mit\n---\n", None),
+        (b"---\ntext\n---\n", None),
+        (b"# Model\nlicense: mit\n", None),
+    ],
+)
+def test_the_licence_is_read_from_the_model_cards_metadata(tmp_path, card, shown):
+    (tmp_path / "config.json").write_text("{}")
+    (tmp_path / "README.md").write_bytes(card)
+    assert getattr(Checkpoint(str(tmp_path)).provenance(), "licence_text", None) == shown
 
 
 def test_a_configuration_cannot_name_a_kernel():
@@ -172,7 +248,7 @@ def test_a_configuration_cannot_name_a_kernel():
 def test_the_hub_is_asked_once_and_never_for_a_pickle(home, tmp_path, monkeypatch):
     from huggingface_hub import constants
 
-    shutil.copytree(home / "vit", tmp_path / "good")
+    (shutil.copytree(home / "vit", tmp_path / "good") / "README.md").write_text("---\nlicense: apache-2.0\n---\n")
     (shutil.copytree(home / "vit", tmp_path / "old") / "model.safetensors").rename(tmp_path / "old/pytorch_model.bin")
     fetched = []
 
@@ -201,10 +277,13 @@ def test_the_hub_is_asked_once_and_never_for_a_pickle(home, tmp_path, monkeypatc
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         pinned = with_base(job("plant/good"))
+        assert Checkpoint("plant/good").provenance() == Provenance(repository="plant/good", commit="a" * 40, licence="apache-2.0")
         for name, sentence in (("plant/old", "only as a pickle"), ("plant/typo", "the hub has no model plant/typo")):
             with pytest.raises(ConfigError, match=sentence):
                 with_base(job(name))
         server.shutdown()
     assert with_base(job("plant/good")) == pinned and not any(path.endswith(".bin") for path in fetched)
+    next(tmp_path.glob("hub/*good/snapshots/*/README.md")).unlink()  # an earlier release did not download it
+    assert Checkpoint("plant/good").provenance() == Provenance(repository="plant/good", commit="a" * 40)
     with pytest.raises(FogError, match=f"the hub at {url} cannot be reached"):
         with_base(job("plant/other"))

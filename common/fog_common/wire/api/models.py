@@ -22,6 +22,8 @@ LATEST: Final = "latest"
 
 Reference = Annotated[str, Meta(pattern=rf"^{_REFERENCE.pattern}\Z", description=_FORMS)]
 VersionTag = Annotated[str, Meta(pattern=rf"^{_TAG}\Z", description="1 to 32 of a-z, 0-9 and '-', beginning with a letter")]
+MAX_PROVENANCE_LENGTH: Final = 255
+ProvenanceText = Annotated[str, Meta(max_length=MAX_PROVENANCE_LENGTH)]
 ModelFormat = Literal["safetensors", "onnx", "py"]
 UsePurpose = Literal["deployed", "candidate", "way_back", "input", "code"]
 _PURPOSES: Final = {
@@ -40,6 +42,28 @@ def split_reference(text: str) -> tuple[str, int | str]:
         raise ConfigError(f"model {text[:80]!r}: expected {_FORMS}")
     name, number, tag = match.groups()
     return name, int(number) if number else tag or LATEST
+
+
+class Provenance(Struct, frozen=True, kw_only=True):
+    """Where a pretrained base comes from, and the licence that its model card names. A field is '' if it is unknown."""
+
+    repository: ProvenanceText = ""
+    """Its name on the Hugging Face Hub."""
+    commit: ProvenanceText = ""
+    """The commit of that repository."""
+    licence: ProvenanceText = ""
+    """An identifier such as `apache-2.0`."""
+    licence_link: ProvenanceText = ""
+    """A URL, or a file of the repository."""
+
+    @property
+    def source_text(self) -> str:
+        """The value of `model.source` that gives the same checkpoint again; '' for a folder."""
+        return f"{self.repository}@{self.commit}" if self.repository else ""
+
+    @property
+    def licence_text(self) -> str:
+        return ", ".join(filter(None, (self.licence, self.licence_link))) or "unknown"
 
 
 class ModelVersion(Struct, frozen=True, kw_only=True):
@@ -77,6 +101,8 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     """`NAME:N` of the version from which it was retrained."""
     reason: str | UnsetType = UNSET
     """Why it was."""
+    provenance: Provenance | UnsetType = UNSET
+    """Of a pretrained base, or of the base from which the version was fine-tuned."""
 
     @property
     def ref(self) -> str:

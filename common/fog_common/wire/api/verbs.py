@@ -21,7 +21,7 @@ from fog_common.wire.api.inference import InferenceRoute
 from fog_common.wire.api.jobs import JobList, JobLog, JobNow, JobRemoved, JobResult, JobStatus, Submitted
 from fog_common.wire.api.logs import WorkerLog
 from fog_common.wire.api.loops import LoopList, LoopStatus
-from fog_common.wire.api.models import ModelDetails, ModelList, ModelRemoved, ModelTagged, Pushed, VersionTag
+from fog_common.wire.api.models import ModelDetails, ModelList, ModelRemoved, ModelTagged, Provenance, Pushed, VersionTag
 from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.rollouts import RolloutStatus
 from fog_common.wire.api.trust import AuditLog, NodeLabels, NodeRevoked, NodeSet, OperatorRole, RevocationList, Right
@@ -218,6 +218,7 @@ class PushWeights(Question[Pushed], frozen=True):
     verb, body, needs = "weights.push", Pushed, "submit"
     model: Id
     file: StoredFile
+    provenance: Provenance | UnsetType = UNSET
 
 
 class ReadPush(Question[Pushed], frozen=True):

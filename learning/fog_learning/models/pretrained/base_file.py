@@ -10,11 +10,12 @@ from typing import Annotated, Any, Final
 
 import msgspec
 from blake3 import blake3
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.errors import ConfigError, WireError
 from fog_common.files.folder import FileFolder
 from fog_common.wire import tensors
+from fog_common.wire.api.models import Provenance
 from fog_common.wire.media import ImageInput
 from fog_common.wire.serving import StoredFile
 from fog_learning.job.pretrained import Pretrained
@@ -41,6 +42,8 @@ class Description(Struct, frozen=True):
     """The content of a `tokenizer.json`, for a model without `preprocessing`."""
     width: Annotated[int, Meta(ge=0, le=1 << 16)] = 0
     """Features of one example."""
+    provenance: Provenance | UnsetType = UNSET
+    """Only in a base that is packed for a registry. A simulation's base has none, so that any machine can pack the same bytes again."""
 
 
 def base_cache() -> FileFolder:
@@ -70,7 +73,7 @@ def find_base(section: Pretrained, files: Mapping[str, str]) -> Path:
             return place
     if named:
         raise ConfigError(f"{named[0]} is missing, or is not the base {section.source} with which the model was trained")
-    how = f"run `fogctl model pull {section.source}` in this folder" if pulled else "simulate or submit a job with that source here"
+    how = f"run `fogctl model pull {section.source}` in this folder" if pulled else "simulate a job with that source here"
     raise ConfigError(f"the pretrained base {section.source} is not on this machine; {how}, or in Python pass weights={{{name!r}: PATH}}")
 
 

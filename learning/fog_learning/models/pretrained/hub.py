@@ -8,13 +8,18 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
+import yaml
+from msgspec import UNSET, UnsetType
+
 from fog_common.errors import ConfigError, FogError
+from fog_common.wire.api.models import MAX_PROVENANCE_LENGTH, Provenance
 from fog_common.wire.tensors import TensorLimits
 
 WEIGHTS: Final = "model.safetensors"
 INDEX: Final = f"{WEIGHTS}.index.json"
 PICKLES: Final = ("pytorch_model.bin", "pytorch_model.bin.index.json")
 _NAME: Final = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*(@[\w./-]+)?", re.ASCII)
+_FRONT_MATTER: Final = re.compile(r"\s*---[ \t]*\n(.*?)\n---", re.DOTALL)
 
 
 class Checkpoint:
@@ -63,6 +68,20 @@ class Checkpoint:
             self._check_size(sum(each.stat().st_size for each in files))
         return files
 
+    def provenance(self) -> Provenance | UnsetType:
+        """Return the commit on the hub, and the licence that the model card names. UNSET for a folder whose card names none."""
+        try:
+            card = _card_metadata(self.file("README.md"))
+        except FogError:  # the weights may be cached while the hub is out of reach
+            card = {}
+        found = Provenance(
+            repository=self._repository,
+            commit=self._revision if self._repository else "",
+            licence=_card_text(card.get("license_name") or card.get("license")),
+            licence_link=_card_text(card.get("license_link")),
+        )
+        return UNSET if found == Provenance() else found
+
     def _no_weights(self) -> ConfigError:
         if any(self._size(name) is not None if self._repository else self.file(name) for name in PICKLES):
             return ConfigError(
@@ -104,6 +123,24 @@ class Checkpoint:
                 f"{self._source} cannot be downloaded, because the hub at {constants.ENDPOINT} cannot be reached ({type(error).__name__}); "
                 "try again, or download it elsewhere and give its folder"
             ) from None
+
+
+def _card_metadata(file: Path | None) -> dict[str, Any]:
+    """Read the YAML between the two lines `---` that begin a model card. A card without readable metadata gives {}."""
+    if file is None:
+        return {}
+    try:
+        found = _FRONT_MATTER.match(file.read_text(encoding="utf-8-sig", errors="replace"))
+        metadata = yaml.load(found[1], yaml.BaseLoader) if found else None  # this loader gives every scalar as text
+    except (OSError, yaml.YAMLError, RecursionError):
+        return {}
+    return metadata if isinstance(metadata, dict) else {}
+
+
+def _card_text(value: Any) -> str:
+    """A model card's text, or its list of texts, as one line."""
+    texts = [each for each in (value if isinstance(value, list) else [value]) if isinstance(each, str)]
+    return " ".join(", ".join(texts).split())[:MAX_PROVENANCE_LENGTH]
 
 
 def _json(file: Path) -> dict[str, Any]:

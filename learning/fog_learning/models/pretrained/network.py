@@ -143,7 +143,7 @@ def load_backbone(section: Pretrained, files: Mapping[str, str]) -> Backbone:
 
 
 def takes_images(config: Mapping[str, Any]) -> bool:
-    """False for a text model. ConfigError unless transformers itself has a classifier of this architecture."""
+    """False for a text model. ConfigError unless transformers itself has an image or text encoder of this architecture."""
     from transformers.models.auto import modeling_auto as known
 
     kind = str(config.get("model_type", ""))
@@ -157,9 +157,20 @@ def takes_images(config: Mapping[str, Any]) -> bool:
         raise ConfigError("its weights are quantised; choose the original model")
     if kind in known.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING_NAMES:
         return True
-    if kind not in known.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING_NAMES or config.get("is_encoder_decoder"):
-        raise ConfigError(f"its architecture {kind[:60]!r} is no image or text encoder that transformers can classify with; choose another model")
-    return False
+    main_input = "input_ids" if kind in known.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING_NAMES else _input_of_bare_model(kind)
+    if main_input not in ("pixel_values", "input_ids") or config.get("is_encoder_decoder"):
+        raise ConfigError(f"its architecture {kind[:60]!r} is no image or text encoder that transformers has built in; choose another model")
+    return main_input == "pixel_values"
+
+
+def _input_of_bare_model(kind: str) -> str | None:
+    """Name the main input of an architecture without a classifier. None if it is unknown, or is made of other models, which it might download."""
+    from transformers.models.auto import modeling_auto as known
+    from transformers.models.auto.configuration_auto import CONFIG_MAPPING
+
+    if kind not in known.MODEL_MAPPING_NAMES or CONFIG_MAPPING[kind].sub_configs:
+        return None
+    return str(known.MODEL_MAPPING[CONFIG_MAPPING[kind]].main_input_name)
 
 
 def safe_config(config: Mapping[str, Any]) -> Any:

@@ -9,10 +9,13 @@ from typing import Any, Final
 import msgspec
 import torch
 import transformers
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 from safetensors.torch import load_file, save_file
+from transformers.utils.constants import IMAGENET_DEFAULT_MEAN, IMAGENET_DEFAULT_STD
 
 from fog_common.errors import ConfigError
+from fog_common.wire.api.models import Provenance
 from fog_common.wire.serving import StoredFile
 from fog_learning.models.pretrained.base_file import DESCRIPTION, Description, base_cache, identify
 from fog_learning.models.pretrained.hub import Checkpoint
@@ -23,8 +26,8 @@ VOCABULARIES: Final = ("tokenizer.json", "vocab.txt", "vocab.json", "spiece.mode
 LOCAL: Final = {"local_files_only": True, "trust_remote_code": False}
 
 
-def pack(checkpoint: Checkpoint, title: str) -> StoredFile:
-    """Try the model, and put its base into `base_cache`. The same checkpoint gives the same bytes. title: names it in errors. ConfigError."""
+def pack(checkpoint: Checkpoint, title: str, provenance: Provenance | UnsetType = UNSET) -> StoredFile:
+    """Try the model, and put its base into `base_cache`. The same arguments give the same bytes. title: names it in errors. ConfigError."""
     with reported(title):
         images, config = takes_images(checkpoint.config), safe_config(checkpoint.config)
     files = checkpoint.weights()
@@ -32,7 +35,7 @@ def pack(checkpoint: Checkpoint, title: str) -> StoredFile:
         description = _of_images(checkpoint) if images else _of_texts(checkpoint, config)
         state = {name: tensor for file in files for name, tensor in load_file(file).items()}
         shape = description.preprocessing.image.shape if description.preprocessing else (8,)
-        description = replace(description, width=Backbone(description, state).width_for(shape))
+        description = replace(description, width=_tried_width(Backbone(description, state), shape), provenance=provenance)
     state[DESCRIPTION] = torch.frombuffer(bytearray(msgspec.json.encode(description, order="sorted")), dtype=torch.uint8)
     cache = base_cache()
     with reported(f"the folder {cache.folder}"):
@@ -43,11 +46,29 @@ def pack(checkpoint: Checkpoint, title: str) -> StoredFile:
     return stored
 
 
+def _tried_width(backbone: Backbone, shape: tuple[int, ...]) -> int:
+    """Count the features of an example. ConfigError if a second run gives others, since nodes compute each example's features only once."""
+    with torch.no_grad(), torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        example = torch.randint(256, (1, *shape))
+        first, second = backbone(example), backbone(example)
+    if not torch.allclose(first, second, atol=1e-4, equal_nan=True):
+        raise ConfigError("its features are random, as those of a masked autoencoder are; choose another model")
+    return int(first.shape[1])
+
+
 def _of_images(checkpoint: Checkpoint) -> Description:
     if not any(map(checkpoint.file, ("preprocessor_config.json", "processor_config.json"))):
         raise ConfigError("it has no preprocessor_config.json; save its image processor beside it")
-    processor = transformers.AutoImageProcessor.from_pretrained(checkpoint.folder, backend="pil", **LOCAL)
-    return Description(checkpoint.config, preprocessing_of(processor))
+    return Description(checkpoint.config, preprocessing_of(_image_processor(checkpoint.folder)))
+
+
+def _image_processor(folder: Path) -> Any:
+    """Load the processor's variant for Pillow. DINOv3's exists only for torchvision, but takes the same steps as ViT's, with other defaults."""
+    settings, _ = transformers.ViTImageProcessorPil.get_image_processor_dict(folder, local_files_only=True)
+    if str(settings.get("image_processor_type")).startswith("DINOv3ViTImageProcessor"):
+        return transformers.ViTImageProcessorPil.from_dict({"image_mean": IMAGENET_DEFAULT_MEAN, "image_std": IMAGENET_DEFAULT_STD} | settings)
+    return transformers.AutoImageProcessor.from_pretrained(folder, backend="pil", **LOCAL)
 
 
 def _of_texts(checkpoint: Checkpoint, config: Any) -> Description:
