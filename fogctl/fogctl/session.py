@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fog_common.program import envelope, streams
+from fog_common.program.extras import missing_extra
 from fogctl.show.output import Output
 
 if TYPE_CHECKING:
@@ -145,6 +146,9 @@ def guarded(out: Output, action: Callable[[], None]) -> int:
     except Exception as error:
         if out.debug:
             raise
+        if (missing := missing_extra(error)) is not None:
+            out.error(missing, missing.exit_code)
+            return missing.exit_code
         out.error(envelope.fault(error, "fogctl"), 1)
         return 1
     return 0

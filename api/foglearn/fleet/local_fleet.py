@@ -29,6 +29,7 @@ from fog_common.identity.config import IdentityConfig
 from fog_common.identity.roles import HolderKind
 from fog_common.ids import CLOUD_SITE, COORDINATOR, is_id
 from fog_common.program.child import environment
+from fog_common.program.extras import require_extra
 from fog_common.program.logs import last_lines
 from fog_common.program.ports import free_port
 from fog_common.signing import public_line
@@ -106,6 +107,7 @@ class LocalFleet:
         self.metrics_port = free_port() if metrics else 0
 
     def __enter__(self) -> Self:
+        require_extra("demo", "sqlalchemy", purpose="a fleet on this machine")
         allow_files(2 * (len(self.agents) + 1) + OWN_FILES)
         self.folder.mkdir(parents=True, exist_ok=True)
         if not self.signing_key.exists():

@@ -8,15 +8,17 @@ from collections.abc import Sequence
 
 from fog_common.errors import ConfigError, FogError
 from fog_common.program import envelope
+from fog_common.program.extras import missing_extra
 from fog_common.wire.text import printable
 
 
 def failed(error: Exception, given: Sequence[str], program: str, label: str) -> int:
     """Say the error; its exit code (1 for a fault of the program). given: the command line, of which --debug and --json count. label: begins
     the line on standard error."""
-    code = error.exit_code if isinstance(error, FogError) else 1
     if "--debug" in given:
         traceback.print_exception(error)
+    error = missing_extra(error) or error
+    code = error.exit_code if isinstance(error, FogError) else 1
     shown = error if isinstance(error, FogError) else envelope.fault(error, program)
     if "--json" in given:
         sys.stdout.write(envelope.failed(shown, code) + "\n")

@@ -1,4 +1,7 @@
-"""`fog-coordinator run | check | install | backup | restore | migrate`."""
+"""`fog-coordinator run | check | install | backup | restore | migrate`.
+
+Modules that need SQLAlchemy are imported by the commands, so that `--help` works without it, and an error can name the extra.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +22,13 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.ids import checked_id
 from fog_common.program import envelope, guard, streams
 from fog_common.program.broker import address
+from fog_common.program.extras import require_extra
 from fog_common.program.inbox import stop_on_signals
 from fog_common.program.logs import log_to_stderr
 from fog_common.program.usage import ProgramGroup
 from fog_common.program.version import version
 from fog_coordinator.shell.config import CoordinatorConfig, load_config, read_config, state_dir
-from fog_coordinator.shell.database import is_postgresql
-from fog_coordinator.shell.journal import JOURNAL_FILE, count_rows
 from fog_coordinator.shell.object_store import open_store, trouble
-from fog_coordinator.shell.process import Process, open_journal
 from fog_coordinator.state.credentials import Credentials
 from fog_learning.core.registry import METHODS
 
@@ -114,6 +115,7 @@ def install(
     """Install the systemd unit, the configuration and its keys, then enable and start the service."""
     from fog_coordinator.shell.install import UNIT, planned
 
+    require_extra("coordinator", "sqlalchemy", purpose="the service")
     files = planned(config, prefix)
     _credentials(load_config(config))
     typer.echo(UNIT.install(files, prefix, not no_start, show))
@@ -172,6 +174,7 @@ def migrate(
     Exit codes: 0 ok, 2 bad configuration, 4 the coordinator is running or the database is not empty.
     """
     from fog_coordinator.shell import migrate as migrating
+    from fog_coordinator.shell.journal import JOURNAL_FILE
 
     settings, _, folder = _installed(config, state, debug)
     migrating.check_source(settings, folder)
@@ -185,6 +188,8 @@ def migrate(
 
 def serve(config: CoordinatorConfig, questions: Sequence[str] = ()) -> int:
     """The service, until SIGTERM. questions: what the configuration's file leaves open, for the log."""
+    from fog_coordinator.shell.process import Process
+
     log_to_stderr(config.log_level, "coordinator")
     for text in questions:
         log.warning("%s", text)
@@ -248,6 +253,10 @@ def _credentials(config: CoordinatorConfig) -> Credentials:
 
 def _checked_rows(config: CoordinatorConfig, folder: Path) -> dict[str, int]:
     """The journal's rows by table. ConfigError if it or the store cannot be used."""
+    from fog_coordinator.shell.database import is_postgresql
+    from fog_coordinator.shell.journal import count_rows
+    from fog_coordinator.shell.process import open_journal
+
     if config.store is not None:
         store = open_store(config.store, config.fleet)
         try:

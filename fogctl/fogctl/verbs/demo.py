@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from fog_common.errors import ConfigError
+from fog_common.program.extras import require_extra
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.shown import shown
 from fogctl.jobfile import AllowOption, NameOption, SetOption, read_spec
@@ -82,6 +83,7 @@ def register(app: typer.Typer) -> None:
             session.allow_methods()
             spec = without_labels(read_spec(job or (FOG if sites else DIGITS), name=name, sets=sets, seed=seed))
             refuse_registered(spec)
+            require_extra("demo", "sqlalchemy", "numpy" if spec.get("learner") else "torch", purpose="the demo")
             count = agents or spec["nodes"]["count"] or 4
             with stoppable(), run_demo(session, folder, spec, count, broker, sites, details, unequal, allow_model or (), ui, write) as ran:
                 fleet, data, lines = ran

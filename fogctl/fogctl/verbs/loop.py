@@ -8,6 +8,7 @@ from typing import Annotated, Final
 
 import typer
 
+from fog_common.program.extras import require_extra
 from fog_common.wire.api.loops import LoopStatus
 from fog_common.wire.api.verbs import ReadLoops, StopLoop
 from fogctl.session import Session, command
@@ -63,6 +64,7 @@ def demo(
 
     It uses MNIST if that is in $FOGLEARN_DATA/mnist, and otherwise the small built-in digits.
     """
+    require_extra("demo", "sqlalchemy", "torch", "sklearn", "onnx", "onnxruntime", "starlette", "uvicorn", "httptools", purpose="the demo")
     from foglearn.fleet.loop_demo import run_loop_demo
 
     with stoppable(), tempfile.TemporaryDirectory(prefix="foglearn-demo-", ignore_cleanup_errors=True) as folder:
