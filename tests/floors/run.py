@@ -14,7 +14,7 @@ import subprocess
 import sys
 import tomllib
 import venv
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -27,6 +27,7 @@ TESTS: Final = (
     "tests/floors",
     "tests/unit/fogctl/test_help.py",
     "tests/unit/learning/data/table_reader",
+    "tests/unit/learning/data/test_tokens.py",
     "tests/integration/fogctl/web/test_access.py",
 )
 _REQUIREMENT: Final = re.compile(r"(?P<name>[\w.-]+)>=(?P<floor>[\d.]+)(,<[\d.]+)?(?P<marker>;.*)?")
@@ -58,32 +59,62 @@ def floors(project: Mapping[str, Any]) -> dict[str, str]:
     return pins
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description="Run foglearn with the oldest versions of its libraries.")
+def tested_versions() -> dict[str, str]:
+    """Return the lines of constraints.txt by the name of their library."""
+    return {line.partition("==")[0]: line for line in (ROOT / "constraints.txt").read_text(encoding="utf-8").split()}
+
+
+def project_table() -> dict[str, Any]:
+    """Return the table `project` of pyproject.toml."""
+    return dict(tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"])
+
+
+def parse_options(description: str) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--pip-args", type=shlex.split, default=[], help="further arguments for pip")
     parser.add_argument("pytest_args", nargs="*", help="further arguments for pytest")
-    options = parser.parse_args()
+    return parser.parse_args()
 
-    def install(requirements: Iterable[str]) -> None:
-        _python("-m", "pip", "install", "--quiet", "--no-compile", "--only-binary=:all:", *options.pip_args, *requirements)
 
-    pins = floors(tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"])
-    tested = {line.partition("==")[0]: line for line in (ROOT / "constraints.txt").read_text(encoding="utf-8").split()}
-    pins |= {name: tested[name] for name in TESTED}
+class Environment:
+    """A new, empty virtual environment. Its methods end this program if their command fails.
+
+    Args:
+        folder: Its place. What is there is deleted.
+        pip_args: Further arguments for each installation.
+        installer: The environment whose pip installs into this one. Without it, this one gets a pip of its own.
+    """
+
+    def __init__(self, folder: Path, pip_args: Sequence[str], installer: Environment | None = None) -> None:
+        venv.create(folder, clear=True, symlinks=True, with_pip=installer is None)
+        self.python = folder / "bin" / "python"
+        (self.site_packages,) = folder.glob("lib/python*/site-packages")
+        self._pip_args, self._installer = pip_args, installer
+
+    def install(self, *arguments: str | Path) -> None:
+        install = ("install", "--quiet", "--no-compile", "--only-binary=:all:", *self._pip_args, *arguments)
+        if self._installer is None:
+            self.run("-m", "pip", *install)
+        else:
+            self._installer.run("-m", "pip", "--python", self.python, *install)
+
+    def run(self, *arguments: str | Path) -> None:
+        """Run its Python. With CI set, a test fails instead of being skipped when mosquitto is missing."""
+        command = [str(self.python), *map(str, arguments)]
+        sys.stderr.write(shlex.join(command) + "\n")
+        if code := subprocess.run(command, cwd=ROOT, env={**os.environ, "CI": "true"}, check=False).returncode:
+            sys.exit(code)
+
+
+def main() -> None:
+    options = parse_options("Run foglearn with the oldest versions of its libraries.")
+    pins = floors(project_table()) | {name: tested_versions()[name] for name in TESTED}
     broker = pins.pop(EMBEDDED_BROKER)
-    venv.create(VENV, clear=True, symlinks=True, with_pip=True)
-    install([*pins.values(), "--editable", "."])
-    _python("-m", "pytest", *TESTS, "--ignore", "tests/floors/test_embedded_broker.py", *options.pytest_args)
-    install([broker])
-    _python("-m", "pytest", "tests/floors/test_embedded_broker.py")
-
-
-def _python(*arguments: str) -> None:
-    """Run the new environment's Python, and exit if it fails. With CI set, a test fails instead of being skipped when mosquitto is missing."""
-    command = [str(VENV / "bin" / "python"), *arguments]
-    sys.stderr.write(shlex.join(command) + "\n")
-    if code := subprocess.run(command, cwd=ROOT, env={**os.environ, "CI": "true"}, check=False).returncode:
-        sys.exit(code)
+    oldest = Environment(VENV, options.pip_args)
+    oldest.install(*pins.values(), "--editable", ".")
+    oldest.run("-m", "pytest", *TESTS, "--ignore", "tests/floors/test_embedded_broker.py", *options.pytest_args)
+    oldest.install(broker)
+    oldest.run("-m", "pytest", "tests/floors/test_embedded_broker.py")
 
 
 if __name__ == "__main__":
