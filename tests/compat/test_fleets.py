@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from contextlib import closing
+from contextlib import closing, contextmanager
 from functools import partial
 from unittest.mock import ANY
 from urllib.request import urlopen
@@ -12,32 +12,44 @@ from urllib.request import urlopen
 import msgspec
 import pytest
 import torch
+from bench.cluster.engines import wait_until
 from msgspec.msgpack import decode, encode
 
 import fog_learning
-from compat.record_fleets import JOBS, NODES
+from compat.record_fleets import JOBS, NODES, SERVED, agent_options
 from e2e.conftest import PATIENCE_S, Fleet
 from fog_agent.node import probes
 from fog_agent.node.state import StateDir
 from fog_agent.worker.hosting import current, program_of
+from fog_common.files.folder import FileFolder
+from fog_common.privacy.ledger import LedgerFolder, spent
 from fog_common.runtime.checkpoints import Codebook
 from fog_common.runtime.closed_rounds import ClosedRounds
 from fog_common.runtime.machine import Peer, Rewound
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.wire.api.shown import shown
+from fog_common.wire.api.verbs import ReadLoops
+from fog_coordinator.models.records import VersionRecord
+from fog_coordinator.shell.journal import Journal
 from fog_coordinator.state.quarantine import READERS
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import METHODS
 from fogctl import app
+from foglearn.files import fetch_into
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.following import until_answering, whole_status
 from support.broker import needs
+from support.postgresql import postgresql_url
 from support.recordings import ENDED, KILLED, Recording, difference, distance, lost, models_of, still_used
 
+__all__ = ["postgresql_url"]
+
 ALL = [(version, name) for version, jobs in JOBS.items() for name in jobs]
-LIVE = [(1, "fedavg"), (2, "sealed")]
-UNREPEATABLE = {"async-buffered", "network-aware"}
-"""Timing decides which updates meet in a buffer and which rows move, so even two undisturbed runs differ. `async` and `network-aware-unmoved` do not."""
+ONLY_LIVE = [(2, "sealed"), (3, "loop")]
+"""The simulator has neither real certificates nor captured rows."""
+LIVE = [(1, "fedavg"), *ONLY_LIVE]
+UNREPEATABLE = {"async-buffered", "network-aware", "dp"}
+"""Even two undisturbed runs of these differ: timing decides which updates meet in a buffer and which rows move, and noise is secret."""
 MOVED = {
     "jobs": (".top:", ".rewind:", ".rewind_view:", ".unfit:", ".link:"),
     "rounds": (".bytes:", ".joules:"),
@@ -57,27 +69,37 @@ def test_every_training_method_is_recorded():
     assert {job["method"]["name"] for job in JOBS[1].values()} == {"fedavg", "centralized", "fcddt", "fog", "gossip"}
 
 
+def plain(body):
+    """Decode a row of the journal. Most tables hold msgpack, and some JSON."""
+    return json.loads(body) if body.startswith(b"{") else decode(body)
+
+
 @pytest.mark.parametrize(("version", "name"), ALL)
-def test_the_journal_opens_whole(recording):
+def test_the_journal_and_the_checkpoints_open_whole(recording):
+    assert_journal_opens_whole(recording)
+    assert_checkpoints_open_whole(recording)
+
+
+def assert_journal_opens_whole(recording):
     with closing(sqlite3.connect(recording.folder / "coordinator" / "journal.sqlite")) as database:
         names = [name for (name,) in database.execute("SELECT name FROM sqlite_master WHERE type = 'table'")]
-        stored = {name: database.execute(f"SELECT * FROM {name}").fetchall() for name in names if name != "meta"}
-    tables = recording.journal()
+        stored = {name: database.execute(f"SELECT * FROM {name}").fetchall() for name in names if name not in ("meta", "lease")}
+    tables, readers = recording.journal[0], {**READERS, "versions": msgspec.json.Decoder(VersionRecord).decode}
     assert stored["jobs"] and stored["rounds"]
     for table, rows in stored.items():
         for *key, body in rows:
             now = dict(tables[table])[tuple(key)]
-            if table not in READERS:
+            if table not in readers:
                 assert now == body
                 continue
             moved = MOVED.get(table, ()) if recording.version == 1 else ()
-            places = lost(decode(body), decode(encode(READERS[table](now))), f"{table}{key}")
+            written = (msgspec.json.encode if body.startswith(b"{") else encode)(readers[table](now))
+            places = lost(plain(body), plain(written), f"{table}{key}")
             assert [place for place in places if not any(field in place for field in moved)] == []
 
 
-@pytest.mark.parametrize(("version", "name"), ALL)
-def test_the_checkpoints_open_whole(recording):
-    job = job_from(recording.job(KILLED).told_spec)
+def assert_checkpoints_open_whole(recording):
+    job = job_from(recording.job(recording.killed).told_spec)
     codebook = Codebook(program_of(job))
     assert recording.checkpoints
     for path, stored in recording.checkpoints.items():
@@ -103,30 +125,33 @@ def test_a_root_waits_for_a_cluster_head_that_starts_after_it(recording):
     assert root.waiting(stored.job_now).who == ("aggregator-1-1", "trainer-2")
 
 
-@pytest.mark.parametrize(("version", "name"), [(1, "fedavg"), (2, "sealed")])
+@pytest.mark.parametrize(("version", "name"), LIVE)
 def test_the_state_files_of_the_agents_open_whole(recording):
-    for node in NODES:
+    for node in recording.nodes():
         folder = recording.folder / node
         stored = {path.name: json.loads(path.read_text()) for path in folder.glob("*.json")}
+        if recording.version >= 3:
+            stored = {name: file["content"] for name, file in stored.items()}
         with closing(StateDir(folder)) as state:
             opened = {"incarnations.json": state.incarnations(), "submitted.json": state.submitted, "speed.json": probes.saved_speed(folder)}
             opened["ports.json"] = {job: {"port": state.port(job, 0, ()), "configured": 0} for job in stored.get("ports.json", ())}
-        assert stored["incarnations.json"][KILLED] > 0
+        assert stored["incarnations.json"][recording.killed] > 0
         assert lost(stored, msgspec.to_builtins(opened), node) == []
 
 
 def assert_went_on(recording, reference, job, status, models):
     assert (status["state"], status["why"]) == ("finished", ""), (status["line"], status["problems"], status["waits"])
     assert [row["round"] for row in status["history"]] == list(range(1, job.rounds + 1))
-    assert all("loss" in row for row in status["history"][1:])
+    metrics = recording.said["history"][-1].keys() & {"loss", "accuracy"}
+    assert metrics and all(metrics <= row.keys() for row in status["history"][1:])
     root = max((record for record in recording.checkpoints.values() if record.task == job.root), key=lambda record: record.label)
     before_the_kill = [row["round"] for row in status["history"] if row["wall_s"] <= root.job_now]
     assert 2 <= root.label < job.rounds and len(before_the_kill) >= root.label - 1, "the job began again"
-    undisturbed = recording.models(ENDED)
+    undisturbed = recording.models(recording.job(ENDED))
     assert models and models.keys() == undisturbed.keys()
     if recording.name not in UNREPEATABLE:
         compare = partial(difference, models)
-        assert not reference.confirm(compare(undisturbed), recording.path, KILLED, compare, compressed="compression" in job.spec)
+        assert not reference.confirm(compare(undisturbed), recording.path, job.id, compare, compressed="compression" in job.spec)
 
 
 def assert_same_figures(recording, status):
@@ -141,7 +166,7 @@ def assert_same_figures(recording, status):
     assert lost(said, status) == []
 
 
-@pytest.mark.parametrize(("version", "name"), [each for each in ALL if each != (2, "sealed")])
+@pytest.mark.parametrize(("version", "name"), [each for each in ALL if each not in ONLY_LIVE])
 def test_the_job_goes_on_in_a_simulated_fleet(recording, reference):
     job, world = recording.job(KILLED), recording.simulation()
     assert world.coordinator.core.aside == ()
@@ -149,6 +174,17 @@ def test_the_job_goes_on_in_a_simulated_fleet(recording, reference):
     world.run(KILLED, 600.0)
     models = models_of(world.coordinator.core.book[KILLED].job, world.coordinator.results.get(KILLED), world.coordinator.files)
     assert_went_on(recording, reference, job, shown(whole_status(world.coordinator, KILLED)), models)
+    if recording.name == "dp":
+        for node in NODES[1:]:
+            before, after = LedgerFolder(recording.folder / node).read("table"), world.nodes[node].disk.ledgers.read("table")
+            own = [entry for entry in after if entry.job == before[-1].job]
+            assert len(after) > len(before) and 2.99 < spent(own, 1e-5) <= 3, "the job has spent its ε once, across the kill"
+
+
+@pytest.mark.parametrize(("version", "name"), [(3, "fog-compressed"), (3, "fog-auto")])
+def test_the_recorded_trees_have_cluster_heads_and_the_compressed_one_is_of_format_4(recording):
+    assert {record.format for record in recording.checkpoints.values()} == {4 if recording.name == "fog-compressed" else 3}
+    assert "aggregator" in {task["role"] for task in recording.said["tasks"]}
 
 
 @pytest.mark.parametrize(("version", "name"), [(1, name) for name in ("fedavg", "centralized", "fcddt", "fog", "gossip")])
@@ -158,21 +194,16 @@ def test_a_job_of_version_1_that_is_cancelled_at_once_leaves_its_model(recording
     assert not world.coordinator.request("job.cancel", job=KILLED, keep=True).exit_code
     status = world.run(KILLED, 600.0)
     assert status["state"] == "cancelled" and 2 <= status["round"] < status["rounds"]
-    assert distance(world.coordinator.results[KILLED], recording.models(ENDED)[None]) > 0
+    assert distance(world.coordinator.results[KILLED], recording.models(recording.job(ENDED))[None]) > 0
 
 
 @pytest.mark.parametrize(("version", "name"), [each if each in LIVE else pytest.param(*each, marks=pytest.mark.slow) for each in ALL])
 def test_the_job_goes_on_in_a_live_fleet(recording, reference):
-    """A sealed fleet gets a new CA and new keys, and its serving job answers again."""
-    needs("mosquitto", find_mosquitto())
+    """A sealed fleet gets a new CA and new keys, and its serving job answers again. A loop completes its cycle."""
     sealed = recording.name == "sealed"
-    patient = {"return_s": 600, "move_after_s": 600}  # on a busy machine no round may close without a node that starts late
-    with (
-        Fleet(recording.folder, len(NODES) - 1, broker="mosquitto", sealed=sealed, coordinator_options=patient) as fleet,
-        fleet.client(PATIENCE_S) as client,
-    ):
-        fleet.finished(client, KILLED)
-        status = shown(whole_status(client, KILLED))
+    with live_fleet(recording) as (fleet, client):
+        fleet.finished(client, recording.killed)
+        status = shown(whole_status(client, recording.killed))
         assert_same_figures(recording, shown(whole_status(client, ENDED)))
         assert status["sealed"] == sealed
         address = ["--broker", f"{fleet.broker_config.host}:{fleet.broker_config.port}"]
@@ -185,4 +216,51 @@ def test_the_job_goes_on_in_a_live_fleet(recording, reference):
             with urlopen(f"{server.url}/v2/models/{ENDED}/infer", json.dumps({"inputs": [row]}).encode(), PATIENCE_S) as reply:
                 answer = json.load(reply)
             assert (answer["model_version"], answer["outputs"][0]["shape"]) == ("1", [1, 10])
-    assert_went_on(recording, reference, recording.job(KILLED), status, recording.models(KILLED))
+        if recording.name == "loop":
+            assert_cycle_ends(client, recording.killed)
+    del recording.journal
+    job = recording.job(recording.killed)
+    assert_went_on(recording, reference, job, status, recording.models(job))
+
+
+def assert_cycle_ends(client, job):
+    """The gate can promote the new version only on the labelled rows that the nodes had captured."""
+    wait_until(lambda: client.ask(ReadLoops(SERVED)).loops[0].cycles[0].ended_at, "the end of the cycle", 5 * PATIENCE_S)
+    (loop,) = client.ask(ReadLoops(SERVED)).loops
+    assert [(cycle.job, cycle.phase) for cycle in loop.cycles] == [(job, "promoted")], loop.cycles[0].outcome
+
+
+@contextmanager
+def live_fleet(recording, **coordinator_options):
+    """Start real processes on the recorded folders, configured as the recorded ones were. Yields the fleet and a client."""
+    needs("mosquitto", find_mosquitto())
+    patient = {"return_s": 600, "move_after_s": 600}  # on a busy machine no round may close without a node that starts late
+    options = {"sealed": recording.name == "sealed", "coordinator_options": patient | coordinator_options}
+    trust = {"policy": recording.trusting_policy()} if recording.project() else {}
+    with Fleet(recording.folder, len(NODES) - 1, broker="mosquitto", start_agents=False, **options) as fleet, fleet.client(PATIENCE_S) as client:
+        for node in NODES:
+            fleet.start_agent(node, **agent_options(recording.name, node, recording.folder), **trust)
+        yield fleet, client
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("version", "name"), [(3, "postgresql")])
+def test_the_job_goes_on_with_its_journal_in_postgresql(recording, reference, postgresql_url):
+    """The coordinator has an empty folder, as a standby does, so all comes from the database and the shared store."""
+    import psycopg  # only the extra `cluster` has it
+
+    with psycopg.connect(postgresql_url) as database:
+        database.execute((recording.folder / "journal.sql").read_text())
+        database.execute("UPDATE lease SET until = now()")  # this machine's clock may be behind that of the recording
+    with closing(Journal(postgresql_url)) as journal:
+        assert lost(journal.load(), recording.journal[0]) == []
+    state = recording.folder / "standby"
+    shared = {"journal": postgresql_url, "store": {"url": str(recording.folder / "store")}, "state_dir": str(state)}
+    with live_fleet(recording, **shared) as (fleet, client):
+        fleet.finished(client, KILLED)
+        status = shown(whole_status(client, KILLED))
+        assert_same_figures(recording, shown(whole_status(client, ENDED)))
+        results = FileFolder(recording.folder / "fetched")
+        for digest in (recording.said["digest"], status["digest"]):
+            fetch_into(client, digest, results)
+    assert_went_on(recording, reference, recording.job(KILLED), status, {None: results.path(status["digest"]).read_bytes()})

@@ -3,29 +3,40 @@
 from __future__ import annotations
 
 import json
+import sqlite3
 import tarfile
 from contextlib import closing
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
-from compat.record_fleets import FLEETS, NODES, write_table
+from compat.record_fleets import FLEETS, NODES, killed_job, write_photos, write_table
 from fog_agent.node.state import StateDir
+from fog_agent.policy import Policy
 from fog_agent.worker.checkpoint_store import CheckpointStore
 from fog_common.files.folder import FileFolder
+from fog_common.files.project import unpack
 from fog_common.files.store import FileStore
+from fog_common.privacy.ledger import LedgerFolder
 from fog_common.runtime import checkpoints
 from fog_common.runtime.machine import Blob
+from fog_common.wire.projects import ShippedProject, job_learner_files
 from fog_coordinator.shell.journal import Journal
+from fog_coordinator.shell.restore import restore
 from fog_coordinator.state.effects import Tables
 from fog_coordinator.state.jobs import Job, decode_job
+from fog_coordinator.state.nodes import decode_node
 from fog_learning.core.arrays import Arrays, widened
+from fog_learning.job.weights import pinned_base
 from fog_learning.protocols.star.server import Server, Tally
 from fog_learning.protocols.star.trainer import Trainer
 from fog_learning.training.backends.torch import TorchBackend
-from fog_sim.costs import torch_backend
+from fog_sim.costs import model_costs, torch_backend
+from fog_sim.disk import SimDisk
 from fog_sim.links import fleet
 from fog_sim.shape import NodePlace
 from fog_sim.world import Simulation
@@ -34,66 +45,124 @@ KILLED, ENDED = "killed", "ended"
 TOLERANCE = 1e-5
 
 
-def _live_ops(job, slots, roster_size):
-    """The simulator's own backend measures consensus errors from values that it has seen, and it has seen none of a recording."""
-    return TorchBackend(job, slots, roster_size, device="cpu", threads=1, evaluates=True), torch_backend(job, slots, roster_size)[1]
-
-
 class Recording:
-    """The state folders of one fleet, unpacked. The job `killed` was under way; `ended` is an undisturbed run of the same job file."""
+    """The state folders of one fleet, unpacked. The job named in `killed` was under way; `ended` is an undisturbed run of the same job file.
+
+    A backup is restored, and a dump of PostgreSQL is loaded into SQLite, so every recording has a coordinator's folder with a journal.
+    """
 
     def __init__(self, version: int, name: str, folder: Path) -> None:
-        self.version, self.name, self.folder = version, name, folder
+        self.version, self.name, self.folder, self.killed = version, name, folder, killed_job(name)
         self.path = FLEETS / f"v{version}" / f"{name}.tar.xz"
         with tarfile.open(self.path) as archive:
             archive.extractall(folder, filter="data")
         write_table(folder / "data")
+        if name == "pretrained":
+            write_photos(folder / "data")
+        if name == "backup":
+            restore(folder / "backup.tgz", folder / "coordinator", None)
+        if name == "postgresql":
+            load_dump((folder / "journal.sql").read_text(), folder / "coordinator" / "journal.sqlite")
         self.said = json.loads((folder / "ended.json").read_text())
         """The status of `ended`, as the coordinator of that commit gave it."""
         self.checkpoints = {path: checkpoints.read(path.read_bytes(), str(path)) for path in self.checkpoint_files()}
 
     def checkpoint_files(self) -> list[Path]:
-        return sorted(path for path in self.folder.glob(f"*/jobs/{KILLED}/saves/*/*") if path.suffix in (".save", ".replica"))
+        return sorted(path for path in self.folder.glob(f"*/jobs/{self.killed}/saves/*/*") if path.suffix in (".save", ".replica"))
+
+    def nodes(self) -> list[str]:
+        """Those that have a task of the killed job, or a replica of one."""
+        nodes = [node for node in NODES if (self.folder / node / "jobs" / self.killed).exists()]
+        assert nodes
+        return nodes
+
+    @cached_property
+    def journal(self) -> tuple[Tables, float]:
+        """Its tables and its clock, as of the first use. That converts the file."""
+        with closing(Journal.in_folder(self.folder / "coordinator")) as journal:
+            return journal.load(), journal.clock
 
     def job(self, name: str) -> Job:
-        return decode_job(dict(self.journal()["jobs"])[name,])
+        return decode_job(dict(self.journal[0]["jobs"])[name,])
 
-    def journal(self) -> Tables:
-        with closing(Journal.in_folder(self.folder / "coordinator")) as journal:
-            return journal.load()
-
-    def models(self, name: str) -> dict[int | None, bytes]:
+    def models(self, job: Job) -> dict[int | None, bytes]:
         """The result of an ended job in the coordinator's folder, as of `models_of`."""
-        shared = self.folder / "coordinator" / "results" / f"{name}.safetensors"
-        return models_of(self.job(name), shared.read_bytes() if shared.exists() else b"", FileFolder.under(self.folder / "coordinator"))
+        files = FileFolder.under(self.folder / "coordinator")
+        places = (self.folder / "coordinator" / "results" / f"{job.id}.safetensors", files.folder / job.digest)
+        return models_of(job, next((path.read_bytes() for path in places if path.is_file()), b""), files)
 
     def simulation(self) -> Simulation:
         """A simulated fleet whose disks hold what today's readers make of the folders, a minute after the kill."""
-        world = Simulation([NodePlace(node, "edge", "home") for node in NODES[1:]], fleet("wifi"), _live_ops)
+        world = Simulation([NodePlace(node, "edge", "home") for node in NODES[1:]], fleet("wifi"), self._open_backend)
         world.kernel.run(1.0)
         world.coordinator.kill()
         for node in world.nodes.values():
             node.power_loss(silent=False)
-        with closing(Journal.in_folder(self.folder / "coordinator")) as journal:
-            world.coordinator.rows = {table: dict(rows) for table, rows in journal.load().items()}
-            world.kernel.run(journal.clock + 60)
-        files = FileFolder.under(self.folder / "coordinator")
-        for name in files.names():
-            world.coordinator.files.put(files.path(name).read_bytes())
+        tables, clock = self.journal
+        world.coordinator.rows = {table: dict(rows) for table, rows in tables.items()}
+        world.kernel.run(clock + 60)
+        _copy_files(self.folder / "coordinator", world.coordinator.files)
         for name, node in world.nodes.items():
-            with closing(StateDir(self.folder / name)) as state:
-                node.disk.incarnations, node.disk.submitted = state.incarnations(), state.submitted
-            store = CheckpointStore(self.folder / name, KILLED)
-            shelf = store.load()
-            for task in sorted({*shelf.own(), *dict(shelf.replicas())}):
-                for label in shelf.labels(task):
-                    node.disk.view(KILLED).write(shelf.newest(task, label), task not in shelf.own(), store.read)
-            for task in (path.name for path in store.folder.glob("logs/*")):
-                for number in store.log(task).numbers():
-                    node.disk.log(KILLED, task).append(number, store.log(task).read(number))
+            node.profile = replace(node.profile, links=decode_node(dict(tables["nodes"])[name,]).profile.links)
+            if self.project():
+                node._limits = replace(node._limits, policy=msgspec.convert(self.trusting_policy(), Policy))
+            self._fill_disk(node.disk, self.folder / name)
             node.boot()
         world.coordinator.boot()
         return world
+
+    def _fill_disk(self, disk: SimDisk, folder: Path) -> None:
+        with closing(StateDir(folder)) as state:
+            disk.incarnations, disk.submitted = state.incarnations(), state.submitted
+        _copy_files(folder, disk.files)
+        for entry in LedgerFolder(folder).read("table") or ():
+            disk.ledgers.append("table", entry)
+        store = CheckpointStore(folder, self.killed)
+        index = store.load()
+        for task in sorted({*index.own(), *dict(index.replicas())}):
+            for label in index.labels(task):
+                disk.view(self.killed).write(index.newest(task, label), task not in index.own(), store.read)
+        for task in (path.name for path in store.folder.glob("logs/*")):
+            for number in store.log(task).numbers():
+                disk.log(self.killed, task).append(number, store.log(task).read(number))
+
+    def _open_backend(self, job, slots, roster_size):
+        """Open the ops of a live worker, with the project or the pretrained base that the coordinator has stored.
+
+        The simulator's own backend measures consensus errors from values that it has seen, and it has seen none of a recording.
+        """
+        files = FileFolder.under(self.folder / "coordinator")
+        if job.learner:
+            shipped, project = self.project(), self.folder / "project"
+            unpack(shipped, files.path(shipped.file.digest), project)
+            sections = {name: replace(section, project=str(project)) for name in ("learner", "strategy") if (section := getattr(job, name))}
+            return torch_backend(replace(job, **sections), slots, roster_size)
+        bases = {reference: str(files.path(file.digest)) for reference, file in pinned_base(job.model).items()}
+        backend = TorchBackend(job, slots, roster_size, weights=bases, device="cpu", threads=1, evaluates=True)
+        return backend, model_costs(job, backend.models.spec, 0, roster_size)
+
+    def project(self) -> ShippedProject | None:
+        """The code of the job's Learner, and of its Strategy if it has one."""
+        return job_learner_files(self.job(self.killed).told_spec).shipped
+
+    def trusting_policy(self) -> dict[str, Any]:
+        """The section `policy` of an agent that trusts the key with which the project was signed."""
+        return {"modules": {"keys": [self.project().key]}}
+
+
+def load_dump(dump: str, file: Path) -> None:
+    """Create the tables and rows of a dump of PostgreSQL in a SQLite file, with the names and types that they have there."""
+    with closing(sqlite3.connect(":memory:")) as database, database:
+        database.execute("ATTACH ? AS public", (str(file),))
+        for statement in dump.split(";\n"):
+            if statement.startswith(("CREATE TABLE", "INSERT INTO")):
+                database.execute(statement.replace("'\\x", "X'"))
+
+
+def _copy_files(state_dir: Path, target: FileStore) -> None:
+    files = FileFolder.under(state_dir)
+    for name in files.names():
+        target.put(files.path(name).read_bytes())
 
 
 def models_of(job: Job, shared: bytes, files: FileStore) -> dict[int | None, bytes]:
