@@ -172,15 +172,22 @@ class Outbound:
             self.send(now, task, send)
 
     def retry_refused(self, now: float) -> None:
-        """Send refused letters again under a new table, with which receivers may know the sender."""
+        """Send refused letters again under a new table, with which receivers may know the sender.
+
+        Under the same table a letter would be refused again, once for every round trip until the coordinator sends the next one.
+        """
         hosted = self._hosted
         for key, name, command, nodes in hosted.mail.take_refused():
-            if not hosted.tasks[name].peer.live:  # wait for the next table
+            refusers = [peer for peer in hosted.table.peers.values() if peer.node in nodes and peer.live and _is_addressed(peer, command)]
+            if not hosted.tasks[name].peer.live or (refusers and not hosted.mail.predates_table(key)):  # wait for the next table
                 for node in nodes:
                     hosted.mail.refused(key, node)
                 continue
-            for peer in [peer for peer in hosted.table.peers.values() if peer.node in nodes and peer.live]:
-                if command.to == peer.task if isinstance(command, Send) else command.role == peer.role:
-                    again = command if isinstance(command, Send) else Send(peer.task, command.message, latest=command.latest)
-                    self.perform(now, hosted.tasks[name], again)
+            for peer in refusers:
+                again = command if isinstance(command, Send) else Send(peer.task, command.message, latest=command.latest)
+                self.perform(now, hosted.tasks[name], again)
             hosted.mail.retried(key, nodes)
+
+
+def _is_addressed(peer: Peer, command: Send | Cast) -> bool:
+    return command.to == peer.task if isinstance(command, Send) else command.role == peer.role

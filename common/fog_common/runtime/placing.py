@@ -46,6 +46,7 @@ class Placer:
         """Take over a table with a newer view, by the steps of the module text."""
         hosted, new = self._hosted, desired.placement
         old, hosted.table = hosted.table, Table(hosted.me, hosted.incarnation, new)
+        hosted.mail.begin_table()
         peers = hosted.table.peers
         hosted.age = (now, desired.age_s)
         hosted.acknowledge(desired.history_seen)
