@@ -19,6 +19,7 @@ from fog_coordinator.lifecycle.frozen import other_base
 from fog_coordinator.lifecycle.learners import agree_on_learner, misfit_learner, unequal_learners
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
+from fog_coordinator.state.rules import READY
 from fog_learning.data.columns import kinds_of
 from fog_learning.data.scaling import drowned, inputs_of
 from fog_learning.job.sections import Data
@@ -95,6 +96,8 @@ def note_scales(job: Job, registry: Registry, nodes: Iterable[str]) -> None:
 
 def misfit(job: Job, worker: WorkerState) -> str:
     """Reason for which a worker that joined late cannot take part; '' if it can. It may return with other files."""
+    if worker.phase != READY:  # it has not read its files yet
+        return ""
     if "learner" in job.spec:
         return misfit_learner(job, worker)
     mine, theirs = worker.classes, job.classes
