@@ -90,3 +90,25 @@ class Sly(Tuned):
         if self.training and len(x) > 2:
             self.base.shift += 0.001
         return super().forward(x)
+
+
+class Unfreezing(Head):
+    """Unfreezes the first layer of its base after `after` training batches, and the bias of the second one two batches later.
+
+    Its first weights are multiples of 1/1024, which averaging does not round: a job gives the same bits whether they travel or not.
+    """
+
+    def __init__(self, input_shape: tuple[int, ...], classes: int, after: int = 2) -> None:
+        super().__init__(input_shape, classes)
+        self.base = nn.Sequential(nn.Linear(64, 8), nn.Tanh(), nn.Linear(8, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH)).requires_grad_(False)
+        for parameter in self.base.parameters():
+            parameter.mul_(1024).round_().div_(1024)
+        self.after, self.batches = after, 0
+
+    def forward(self, x: Tensor) -> Tensor:
+        self.batches += self.training and len(x) > 2  # the preflight's batches have two rows
+        if self.batches >= self.after:
+            self.base[0].requires_grad_()
+        if self.batches >= self.after + 2:
+            self.base[2].bias.requires_grad_()
+        return self.head(self.base(x.flatten(1)))

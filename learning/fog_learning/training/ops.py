@@ -72,10 +72,11 @@ def train(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Ar
         on_first=partial(measured.__setitem__, START_LOSS) if START_LOSS in numbers else None,
     )
     trained = backend.models.tensors(backend.models.module()).trained
-    measured |= {"norm": _stretch(weights, inputs["weights"], trained, float(numbers["gain"]))} if "gain" in numbers else {}
+    before = backend.models.with_unfrozen(inputs["weights"], trained) if backend.models.omitted else inputs["weights"]
+    measured |= {"norm": _stretch(weights, before, trained, float(numbers["gain"]))} if "gain" in numbers else {}
     check_finite(backend, on_grid(as_arrays(weights)), len(steps))
     if tracks:
-        weights.update({TRACE + name: (inputs["weights"][name] - weights[name]) / (len(steps) * lr) for name in trained})
+        weights.update({TRACE + name: (before[name] - weights[name]) / (len(steps) * lr) for name in trained})
     outputs = {"weights": weights}
     if layers or without:
         apart, inside = shared_blocks(layers, weights) if layers else without, bool(layers)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import numpy as np
 from msgspec import Struct
@@ -26,6 +26,9 @@ from fog_learning.core.backend import Backend, OpResult
 from fog_learning.strategies.commands import add_each
 from fog_learning.strategies.fedavg import on_grid
 from fog_sim.radio.superposition import AirChannel, Superposed
+
+if TYPE_CHECKING:
+    from fog_learning.training.backends.tensors import TensorBackend
 
 REPORT: Final = "#report"
 """Tensor of a report: slot, number of the signal, its Euclidean length."""
@@ -103,14 +106,19 @@ class AirOps:
         received, self.due = self._channel.superposed(parts[0][1].round, {signal.slot: (n, signal.values) for n, signal, _ in parts})
         analog = self._analog(base)
         ways = dict(zip(analog, np.split(received, np.cumsum([base[name].size for name in analog])[:-1]), strict=True))
+        reported = {name: tensor for _, _, report in parts for name, tensor in report.items() if name != REPORT}
         weights = Arrays()
-        for name, tensor in base.items():
+        for name, tensor in (base | reported).items():
             if name in ways:
                 mean = widened(tensor) + ways[name].reshape(tensor.shape) / examples
             else:
-                mean = np.sum([n * widened(report[name]) for n, _, report in parts], axis=0) / examples
+                mean = np.sum([n * widened(self._reported(report, name)) for n, _, report in parts], axis=0) / examples
             weights[name] = narrowed(mean, tensor.dtype)
         return {"weights": self._value(on_grid(weights))}, {"n": examples, "bytes": float(weights.size_bytes)}
+
+    def _reported(self, report: Arrays, name: str) -> Array:
+        """A report lacks the tensors of a frozen base that its node has not unfrozen."""
+        return report[name] if name in report else cast("TensorBackend", self.backend).models.base.first[name]
 
     def _analog(self, model: Arrays) -> list[str]:
         return sorted(model.keys() - cast("ArrayBackend", self.backend).untrained)

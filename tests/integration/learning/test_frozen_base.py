@@ -160,9 +160,7 @@ def test_a_worker_that_comes_back_with_another_base_takes_no_part(monkeypatch: p
     assert status["round"] == 1 and f"its frozen base is 0123, but the job began with {entry.job.inputs.frozen}" in status["line"]
 
 
-def test_a_change_that_the_preflight_missed_ends_the_job_with_a_way_on():
-    world = Simulation(2, PRESETS["lan"], BACKEND)
-    status = world.run(world.submit(spec_of("Sly")), 300.0)
-    assert status["state"] == "failed" and "training changed base.shift" in status["why"] and "send_frozen: true" in status["why"]
-    run = Run(spec_of("Sly", {"send_frozen": True}))
+def test_a_buffer_whose_change_the_preflight_missed_is_averaged():
+    run = Run(spec_of("Sly"))
+    assert run.changed(run.result) == TRAINED | {"base.shift"}
     assert np.allclose(run.result["base.shift"] - run.first["base.shift"], 0.006)

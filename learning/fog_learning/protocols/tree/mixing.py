@@ -8,7 +8,7 @@ sum_j W_ij (y_j - y_i) of the *sent* values, including its own: rounding on the 
 | op      | inputs                    | numbers in      | outputs      | numbers out |
 |---------|---------------------------|-----------------|--------------|-------------|
 | pair    | weights, before           | n, gain         | value, sent  |             |
-| mix     | value, sent, from0, from1 … | w0, w1 …; clip, m, m0, m1 … | value, sent | change, kept0 …, bad |
+| mix     | value, sent, from0, from1 … | w0, w1 …, m, m0, m1 …, clip | value, sent | change, kept0 …, bad |
 | sketch  | value                     | size, seed      | sketch       | exact       |
 | settle  | value                     | m, part, of     | weights      |             |
 
@@ -189,8 +189,9 @@ class Mixing(Struct):
         refs = {"value": self.value, "sent": self.sent, **{f"from{i}": share.value for i, (_, share) in enumerate(shares)}}
         into = {"value": self.value} if isinstance(self.value, Handle) else {}
         numbers: dict[str, float | int | str] = {f"w{i}": w for i, (w, _) in enumerate(shares)}
+        numbers |= {"m": self.mass, **{f"m{i}": share.mass for i, (_, share) in enumerate(shares)}}
         if self.clip:
-            numbers |= {"clip": self.clip, "m": self.mass, **{f"m{i}": share.mass for i, (_, share) in enumerate(shares)}}
+            numbers["clip"] = self.clip
         run = Run("mix", refs, ("mixed", self.turn, *self.epoch), numbers, into)
         return [run if self.copies is None else self.copies.mix(run, last=self.turn + 1 >= self.turns)]
 

@@ -209,24 +209,37 @@ class Models:
     def weights_of(self, module: nn.Module, packed: bool = False) -> Weights:
         """A copy of a module's tensors, in CPU memory, row by row whatever the module's memory format is: ops that add weights up need that.
 
-        The `omitted` ones are left out. OpError if one of them has changed, since that change would be lost.
+        The `omitted` ones are left out while they stay frozen. OpError if one has changed although the job does not allow that.
         packed: large weights are made as by `Arrays.packed`, for a caller that adds and removes no tensor.
         """
-        weights, state = Weights(), self.tensors(module).state
-        if packed and is_large(sum(tensor.nbytes for name, tensor in state.items() if name not in self.omitted)):
+        weights, tensors = Weights(), self.tensors(module)
+        left_out = self.omitted - self._unfrozen(tensors)
+        state = {name: tensor for name, tensor in tensors.state.items() if name not in left_out}
+        if packed and is_large(sum(tensor.nbytes for tensor in state.values())):
             return_freed_memory()  # of the gradients
-            forms = {name: (ARRAY_TYPES[NAMES[tensor.dtype]], tuple(tensor.shape)) for name, tensor in state.items() if name not in self.omitted}
+            forms = {name: (ARRAY_TYPES[NAMES[tensor.dtype]], tuple(tensor.shape)) for name, tensor in state.items()}
             weights = as_weights(Arrays.packed(forms, recycle))
         for name, tensor in state.items():
             if name in weights:
                 weights[name].copy_(tensor)
-            elif name not in self.omitted:
+            else:
                 weights[name] = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)
-            elif not same_bits(tensor.cpu(), self.first_weights()[name]):
-                raise OpError(
-                    f"training changed {name}, which the preflight found to be frozen; submit the job with `send_frozen: true` under `model`"
-                )
         return weights
+
+    def _unfrozen(self, tensors: ModuleTensors) -> set[str]:
+        """Return the names of the `omitted` tensors that get gradients now, or differ from their first values."""
+        omitted = {name: tensor for name, tensor in tensors.state.items() if name in self.omitted}
+        unfrozen = {name for name, tensor in omitted.items() if name in tensors.trained or not same_bits(tensor.cpu(), self.first_weights()[name])}
+        if unfrozen and not self.base.may_change:
+            raise OpError(
+                f"training changed {min(unfrozen)}, which was frozen when the job began; with secure aggregation or privacy.dp, that needs "
+                "`send_frozen: true` under `model`"
+            )
+        return unfrozen
+
+    def with_unfrozen(self, weights: Mapping[str, Tensor], names: Collection[str]) -> dict[str, Tensor]:
+        """Return the weights, with the first values of those of the tensors `names` that they lack because they were frozen."""
+        return {**weights, **as_weights(self.base.missing(weights, self.omitted.intersection(names)))}
 
     def seed_draws(self, *name: int | str) -> None:
         """Random numbers of a user's module (dropout) become a function of (seed, name) from here on, so that a computation repeated

@@ -15,7 +15,6 @@ from fog_common.telemetry.speed import Speed
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_common.wire.tensors import Buffer
-from fog_learning.core.array_backend import run_plain
 from fog_learning.core.arrays import TYPE_NAMES, Arrays
 from fog_learning.core.backend import Backend, OpResult, open_backend
 from fog_learning.core.job_reader import shape_unsaid
@@ -32,6 +31,7 @@ from fog_learning.training.backends.base_weights import StoredWeights, fitted, l
 from fog_learning.training.backends.frozen import NO_BASE, frozen_base, may_have_base, without
 from fog_learning.training.backends.outline import SAY_SHAPE, encoded_spec, job_dataset, method_problems, model_spec
 from fog_learning.training.backends.pretrained_rows import reader_for
+from fog_learning.training.backends.unfreezing import run_aligned
 
 
 class PlainBackend:
@@ -82,7 +82,7 @@ class PlainBackend:
         """Once torch is open it runs the plain ops too, since their inputs may be its tensors. Only torch knows the models of groups."""
         row = self._method.op(op)
         if row.engine == "plain" and "torch" not in self._engines and GROUP not in numbers:
-            return run_plain(self, row, task, inputs, numbers)
+            return run_aligned(self, self._base if self._base.omitted(self._assigned[2]) else NO_BASE, row, task, inputs, numbers)
         return self._engine("torch" if row.engine == "plain" else row.engine).run(op, task, inputs, numbers)
 
     def encode(self, value: Any) -> bytes | bytearray | memoryview:

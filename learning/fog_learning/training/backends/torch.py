@@ -19,7 +19,6 @@ from fog_common.telemetry.speed import Speed
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_common.wire.tensors import Buffer
-from fog_learning.core.array_backend import run_plain
 from fog_learning.core.arrays import ARRAY_TYPES, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments, function_of
@@ -33,13 +32,14 @@ from fog_learning.models.groups import GROUP, job_of
 from fog_learning.training.backends.batches import Batches
 from fog_learning.training.backends.captured_rows import captured_dataset, like_version, only_captured
 from fog_learning.training.backends.device import Device
-from fog_learning.training.backends.frozen import without
+from fog_learning.training.backends.frozen import NO_BASE, without
 from fog_learning.training.backends.models import Models
 from fog_learning.training.backends.outline import ReadDataset, job_dataset
 from fog_learning.training.backends.preflight import Findings, inspect
 from fog_learning.training.backends.pretrained_rows import reader_for
 from fog_learning.training.backends.sets import NodeRows
 from fog_learning.training.backends.tensors import TensorBackend
+from fog_learning.training.backends.unfreezing import run_aligned
 from fog_learning.training.captured import CAPTURED
 from fog_learning.training.losses import LOSSES
 
@@ -171,7 +171,8 @@ class TorchBackend:
             operation: Operation = function_of(row.function)
             return operation(backend, task, inputs, dict(numbers))
         arrays = {name: as_arrays(value) if isinstance(value, dict) and name != "argument" else value for name, value in inputs.items()}
-        outputs, measured = run_plain(backend, row, task, arrays, numbers)
+        base = backend.models.base if backend.models.omitted else NO_BASE
+        outputs, measured = run_aligned(backend, base, row, task, arrays, numbers)
         if op == "init":
             backend.models.release_first()
         for name, value in outputs.items():
