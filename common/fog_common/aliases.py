@@ -248,7 +248,7 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
     **_moved("fog_agent.worker", "fog_agent.worker.core", "LEAST_S REPORT_S"),
     **_moved("fog_agent.worker", "fog_agent.worker.threads", "MEMORY_S Worker main"),
     **_moved("fog_agent.worker.threads", "fog_common.program.heap", "KEPT_BYTES MAPPED_BYTES"),
-    "fog_agent.worker.RETRY_SAVE_S": Gone("the worker has no such setting; remove the import"),
+    "fog_agent.worker.RETRY_SAVE_S": "fog_agent.worker.checkpoint_queue.RETRY_S",
     "fog_agent.worker.Workbench": "fog_learning.core.backend.Backend",
     "fog_common.energy.model.JoulesPerByte": Kept("fog_common.energy.deprecated.JoulesPerByte", "fog_common.energy.hardware.RADIOS"),
     "fog_common.energy.model.modelled": Kept("fog_common.energy.deprecated.modelled", "EnergyConfig.model(tier).work(...)"),
@@ -257,8 +257,8 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
         for name, new in {"LTE": "LTE", "OLD_WIFI": "OLD_WIFI", "WIFI": "WIFI", "Radio": "Radio", "radio": "Radio"}.items()
     },
     **_moved("fog_common.machine", "fog_common.runtime.ref_traversal", "map_refs refs_in"),
-    "fog_common.metrics.OP_FAMILIES": Gone("each op names its family; see fog_learning.core.op.Op"),
-    "fog_common.metrics.REFUSED_UPDATES": Gone("a Measure names its reason; see fog_common.telemetry.metrics.Reason"),
+    "fog_common.metrics.OP_FAMILIES": Kept("fog_common.telemetry.deprecated.OP_FAMILIES", "fog_learning.core.op.Op.family"),
+    "fog_common.metrics.REFUSED_UPDATES": Kept("fog_common.telemetry.deprecated.REFUSED_UPDATES", "Measure.reason"),
     **_moved(
         "fog_learning.job",
         "fog_learning.job.sections",

@@ -195,6 +195,17 @@ def test_the_old_descriptor_of_asynchronous_rounds_takes_its_old_arguments() -> 
     assert costs.demands(job, plan, spec, 4, 100) == method.demands(job, plan, spec, 4, 100)
 
 
+@quietly
+def test_old_constants_keep_their_values() -> None:
+    from fog_common.metrics import OP_FAMILIES, REFUSED_UPDATES
+
+    from fog_agent.worker import RETRY_SAVE_S
+
+    assert RETRY_SAVE_S == 2.0
+    assert OP_FAMILIES == ("train", "average", "evaluate", "consensus", "split", "other")
+    assert REFUSED_UPDATES["late_updates"] == "late"
+
+
 def test_a_peer_has_the_old_names_of_its_link() -> None:
     peer = Peer("t", "r", 0, "n", "s", "edge", link=NodeLink(bandwidth_bytes_s=5.0, byte_j=2.0))
     with pytest.warns(FutureWarning, match=r"use Peer\.link\."):
