@@ -1,135 +1,163 @@
-"""A fleet of the last version in the changelog is upgraded piece by piece, while it trains and serves (docs/how-to/upgrade.md)."""
+"""A sealed fleet of the last release is upgraded piece by piece while it trains and serves, as docs/how-to/upgrade.md says."""
 
 from __future__ import annotations
 
-import json
+import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
-from msgspec.structs import replace
+from bench.cluster.engines import scratch, wait_until
+from bench.cluster.faults import repeatedly
 
-from e2e.conftest import PATIENCE_S, Fleet
-from fog_common.errors import ConfigError
+from e2e.conftest import PATIENCE_S, SecureFleet
+from fog_common.program.ports import HOST, free_port
 from fog_common.program.version import VERSION
-from fog_common.wire.api.verbs import EnrolNodes, ListNodes, Ping, PushModel, ReadNode, ReadPush
-from fogctl import app
-from foglearn.client import Client
-from foglearn.files import upload
+from fog_common.wire.api.shown import shown
+from fog_common.wire.api.verbs import Ping, ReadJob, ReadNode
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.following import poll
-from foglearn.settings import Settings
+from foglearn.following import whole_status
 from support.broker import needs
-from support.dense import dense
-from support.releases import last_release
+from support.mirror import fetch
+from support.paths import ROOT
+from support.releases import COMMANDS, RUN_ALL, last_release
 from support.serving import serve_live
 
 LAST = last_release()
-COMMANDS = [
-    "node list",
-    "node show agent-1",
-    "job list",
-    "job status long",
-    "job logs long",
-    "job result first --out {out}",
-    "model list",
-    "model show m",
-    "model pull m --out {out}",
-    "rollout m",
-    "device list",
-    "topology",
-    "audit",
-]
-"""Each fogctl runs them with the other's coordinator."""
-RUN_ALL = "import sys; from fogctl import app; sys.exit(max(app.run(line.split()) for line in sys.argv[1:]))"
+OLD, NEW = LAST.version, VERSION
+SEVEN = (ROOT / "examples/seven.json").read_bytes()
+DIGITS = {
+    "model": {"name": "mlp", "hidden": [32]},
+    "method": {"name": "fedavg", "local_steps": 20},
+    "nodes": {"select": {"tier": ["edge"]}},
+}
 
 
-class MixedFleet(Fleet):
-    """Members with `identity=None` run the last version; the others run this one, with a certificate."""
+class MixedFleet(SecureFleet):
+    """The last release writes the broker's files, and runs every process whose name is not in `upgraded`."""
 
-    def __enter__(self) -> MixedFleet:
-        self.last = LAST.unpacked(self.folder / "last")
-        return super().__enter__()
+    def __init__(self, folder: Path, agents: int) -> None:
+        super().__init__(folder, agents, agent_options={"spawner": ""})  # a shared spawner would fork workers of its own version
+        self.upgraded = set[str]()
+        self.prefixes = {OLD: LAST.unpacked(folder / "last"), NEW: []}
+        self._commands: dict[str, list[str]] = {}
 
-    def start_coordinator(self, **options: Any) -> None:
-        super().start_coordinator(**options or {"identity": None, "ca_key": ""})
+    def start_spawner(self) -> None:
+        """Each agent starts its own workers."""
 
-    def spawn(self, name: str, command: list[str], **options: Any) -> None:
-        config = json.loads(Path(command[-1]).read_text())
-        if config["identity"] is None:
-            config["broker"] = self.address()
-            Path(command[-1]).write_text(json.dumps({key: value for key, value in config.items() if value not in (None, "")}))
-        super().spawn(name, [*self.last, *command] if config["identity"] is None else command, **options)
+    def spawn(self, name: str, command: list[str], **options) -> None:
+        self._commands[name] = command
+        super().spawn(name, [*self.prefixes[NEW if name in self.upgraded else OLD], *command], **options)
 
-    def address(self, **more: Any) -> dict[str, Any]:
-        return {"host": self.broker_config.host, "port": self.broker_config.port, **more}
+    def upgrade(self, *names: str) -> None:
+        """Do what the packages do: stop the services in order, and start the new programs on the same configuration and state."""
+        for name in names:
+            self.kill(name, signal.SIGTERM, PATIENCE_S)
+        self.upgraded.update(names)
+        for name in names:
+            self.spawn(name, self._commands[name])
 
-    def lines(self, *commands: str) -> list[str]:
-        return [f"{line.format(out=self.folder / 'out')} --broker 127.0.0.1:{self.broker_config.port} --timeout 60" for line in commands]
+    def python(self, version: str, *arguments: object) -> str:
+        command = [*self.prefixes[version], sys.executable, "-P", *map(str, arguments)]
+        ended = subprocess.run(command, env=os.environ | {"COLUMNS": "200"}, capture_output=True, text=True, check=False)
+        assert ended.returncode == 0, ended.stdout + ended.stderr
+        return ended.stdout
 
-    def last_fogctl(self, *commands: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run([*self.last, sys.executable, "-P", "-c", RUN_ALL, *self.lines(*commands)], capture_output=True, text=True, check=False)
+    def fogctl(self, version: str, *commands: str) -> str:
+        options = f"--config {self.lan / 'fogctl-operator.yaml'} --timeout 60"
+        return self.python(version, "-c", RUN_ALL, *(f"{line.format(out=self.folder / 'out')} {options}" for line in commands))
+
+    def _start_broker(self, kind: str, port: int = 0):
+        port = free_port()
+        nodes = " ".join(f"--node {node}:{tier}:{site}" for node, (tier, site) in self.places().items())
+        self.python(OLD, "-c", RUN_ALL, f"broker init --listen {HOST}:{port} --password-port {free_port()} --out {self.lan} {nodes}")
+        return super()._start_broker(kind, port)
 
 
-def on(*nodes: str) -> dict[str, Any]:
-    return {"select": {"names": nodes}}
+def answer(url: str) -> tuple[str, tuple[float, ...]]:
+    """The version that a node serves, and its scores for a seven."""
+    status, body = fetch(url, "/v2/models/m/infer", SEVEN)
+    assert status == 200 and body["outputs"][-1]["data"] == ["7"], body
+    return body["model_version"], tuple(body["outputs"][0]["data"])
 
 
 @pytest.mark.slow
-def test_both_versions_work_together_until_a_job_is_sealed(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_a_sealed_fleet_of_the_last_release_trains_and_serves_through_each_step():
     needs("mosquitto", find_mosquitto())
-    with MixedFleet(tmp_path, 3, broker="mosquitto", backend="standin", sealed=True, start_agents=False) as fleet:
-        insecure, both = fleet.address(insecure=True), on("agent-1", "agent-2")
-        settings = Settings(broker=replace(fleet.broker_config, insecure=True), identity=fleet.identities.of("operator", "operator"))
-        fleet.start_agent("cloud-1", identity=None)
-        fleet.start_agent("agent-1", identity=None)
-        fleet.start_agent("agent-2", broker=insecure)
-        fleet.start_agent("strict")
-        with Client(settings, PATIENCE_S) as client:
-            # The last coordinator and root, with an agent and fogctl of this version.
-            fleet.wait_for_nodes(client, 4)
-            versions = {node.node: node.version for node in client.ask(ListNodes()).nodes}
-            assert (client.ask(Ping()).version, versions["agent-1"], versions["agent-2"]) == (LAST.version, LAST.version, VERSION)
-            client.ask(PushModel("m", file := upload(client, dense(1))))
-            first = fleet.finished(client, fleet.submit(client, name="first", nodes=both, train={"rounds": 3}))
-            assert [record["updates"] for record in first["history"]] == [2, 2, 2]
-            refusing = fleet.until(client, fleet.submit(client, nodes=on("strict")), lambda status: status["state"] == "failed", "failed")
-            assert "strict" in refusing["why"] and f"it has foglearn {VERSION}; a coordinator before" in refusing["why"]
-            fleet.kill("strict")
-            with pytest.raises(ConfigError, match=f"the coordinator has foglearn {LAST.version}, which lacks node.enroll of fogctl {VERSION}"):
-                client.ask(EnrolNodes(("pi-1",), "token"))
-            poll(client, ReadPush("m", file), lambda pushed: bool(pushed.model))
-            assert set(serve_live(client, "m", nodes=on("agent-2", "agent-3"))) == {"agent-2"}
-            fleet.in_round(client, fleet.submit(client, name="long", nodes=both, train={"rounds": 100_000}), 2)
-            assert [app.run(line.split()) for line in fleet.lines(*COMMANDS)] == [0] * len(COMMANDS), capsys.readouterr().err
-            result = (tmp_path / "out" / "first.safetensors").read_bytes()
+    with scratch() as folder:  # as root, `broker init` refuses a folder that the user mosquitto cannot reach
+        upgrade_step_by_step(folder)
 
-            # This coordinator on the last one's journal, and this root on the last one's Saves.
-            fleet.kill("coordinator")
-            fleet.kill("cloud-1")
-            fleet.start_coordinator(broker=insecure)
-            fleet.start_agent("cloud-1", broker=insecure)
-            (tmp_path / "out" / "first.safetensors").unlink()
-            ran = fleet.last_fogctl(*COMMANDS)
-            assert ran.returncode == 0 and (tmp_path / "out" / "first.safetensors").read_bytes() == result, ran.stderr
-            assert (client.ask(Ping()).version, client.ask(Ping()).troubles) == (VERSION, ())
-            fleet.whole_round(client, "long", 2)
 
-            # A coordinator that seals: jobs that began unsealed go on, also on a node of the last version that joins late.
-            fleet.kill("coordinator")
-            fleet.start_coordinator(broker=fleet.address())
-            fleet.start_agent("agent-3", identity=None)
-            fleet.whole_round(client, "long", 2)
-            client.request("job.stop", job="long")
-            fleet.finished(client, "long")
-            fleet.until(client, "s", lambda status: [each["version"] for each in status["serving"]["nodes"]] == [1, 1], "late node that answers")
-            sentence = f"has foglearn {LAST.version} and the coordinator has {VERSION}"
-            assert sentence in client.ask(ReadNode("agent-1")).note
-            assert client.ask(ReadNode("agent-2")).note.startswith("would accept jobs that are not sealed")
-            sealed = fleet.submit(client, name="sealed", nodes=both)
-            fleet.until(client, sealed, lambda status: "agent-1" in status["line"] and sentence in status["line"], "refusal")
-            refused = fleet.last_fogctl("job cancel sealed")
-            assert refused.returncode == 4 and "fogctl 0.2.0 or later" in " ".join(refused.stderr.split())
-        assert "Traceback" not in "".join(map(fleet.log, fleet.processes))
+def upgrade_step_by_step(folder: Path) -> None:
+    fleet = MixedFleet(folder, 3)
+    fleet.upgraded.add("agent-3")  # a new board, which joins before its server is upgraded
+    with fleet, fleet.client(PATIENCE_S) as client:
+
+        def check_node_list(fogctl: str, *upgraded: str) -> None:
+            expected = {node: NEW if node in upgraded else OLD for node in fleet.places()}
+            rows = {words[0]: words for line in fleet.fogctl(fogctl, "node list").splitlines() if (words := line.split())}
+            assert all({"online", version} <= set(rows[node]) for node, version in expected.items()), rows
+
+        def check_commands(fogctl: str) -> bytes:
+            """Returns the result of the first job, as this fogctl downloads it."""
+            (file := folder / "out/first.safetensors").unlink(missing_ok=True)
+            fleet.fogctl(fogctl, *COMMANDS)
+            return file.read_bytes()
+
+        def begin(job: str) -> None:
+            fleet.in_round(client, fleet.submit(client, name=job, train={"rounds": 100_000}, **DIGITS), 1)
+            fleet.whole_round(client, job, 3)
+            assert client.ask(ReadJob(job)).sealed
+
+        def finish(job: str) -> dict:
+            client.request("job.stop", job=job)
+            fleet.finished(client, job)
+            status = shown(whole_status(client, job))
+            assert [record["round"] for record in status["history"]] == list(range(1, status["round"] + 1))
+            return status
+
+        def upgrade(*names: str, during: str) -> None:
+            """The other nodes answer every request meanwhile. Afterwards all nodes train and answer again."""
+            node = names[-1]
+            with repeatedly(lambda: {answer(url) for other, url in urls.items() if other != node}) as answers:
+                fleet.upgrade(*names)
+                wait_until(lambda: (seen := client.ask(ReadNode(node))).state == "online" and seen.version == NEW, f"{node} with {NEW}")
+                fleet.whole_round(client, during, 3)
+                wait_until(lambda: all(fetch(url, "/v2/models/m/ready")[0] == 200 for url in urls.values()), "the model on each node")
+                wait_until(lambda: [each.state for each in client.ask(ReadJob("s")).serving.nodes] == ["answering"] * 3, "three nodes that answer")
+            assert set.union(*answers) == {answer(url) for url in urls.values()} == {first_answer}
+
+        # The old coordinator and root, with an agent and a fogctl of this version.
+        fleet.wait_for_nodes(client, 4)
+        assert client.ask(Ping()).version == OLD
+        check_node_list(NEW, "agent-3")
+        fleet.finished(client, fleet.submit(client, name="first", train={"rounds": 10, "lr": 0.3}, **DIGITS))
+        fleet.fogctl(OLD, "job result first --out {out}", "model push {out}/first.safetensors --name m")
+        urls = serve_live(client, "m", nodes=DIGITS["nodes"])
+        first_answer = answer(urls["agent-1"])
+        assert client.ask(ReadJob("s")).sealed
+        begin("long")
+        result = check_commands(NEW)
+
+        # Back up, and upgrade the server. The operator still has the old fogctl.
+        fleet.python(OLD, "-m", "fog_coordinator.shell.app", "backup", folder / "backup.tgz", "--config", folder / "coordinator.yaml")
+        upgrade("coordinator", "cloud-1", during="long")
+        assert (client.ask(Ping()).version, client.ask(Ping()).troubles) == (NEW, ())
+        check_node_list(OLD, "cloud-1", "agent-3")
+        assert check_commands(OLD) == result
+
+        # The first stage. Before the next one, the doctor finds nothing and a job finishes.
+        upgrade("agent-1", during="long")
+        check_node_list(NEW, "cloud-1", "agent-1", "agent-3")
+        fleet.fogctl(NEW, "doctor")
+        assert finish("long")["metrics"]["accuracy"] > 0.9
+
+        # The second stage, during a job that the new coordinator has given to old and new agents.
+        begin("later")
+        upgrade("agent-2", during="later")
+        finish("later")
+        check_node_list(NEW, *fleet.places())
+        assert check_commands(NEW) == result
+    assert [log.name for log in folder.rglob("*.log") if "Traceback" in log.read_text()] == []

@@ -1,4 +1,4 @@
-"""The last version in the changelog, from its commit."""
+"""The releases in the changelog, each from its commit."""
 
 from __future__ import annotations
 
@@ -12,6 +12,25 @@ import pytest
 
 ROOT: Final = Path(__file__).parents[2]
 _HEADING: Final = re.compile(r"## (\d+\.\d+\.\d+) \(\d{4}-\d\d-\d\d, commit ([0-9a-f]{12})\)")
+
+COMMANDS: Final = (
+    "node list",
+    "node show agent-1",
+    "job list",
+    "job status long",
+    "job logs long",
+    "job result first --out {out}",
+    "model list",
+    "model show m",
+    "model pull m --out {out}",
+    "rollout m",
+    "device list",
+    "topology",
+    "audit",
+)
+"""In the upgrade tests, the fogctl of each version runs these with the coordinator of the other."""
+RUN_ALL: Final = "import sys; from fogctl import app; sys.exit(max(app.run(line.split()) for line in sys.argv[1:]))"
+"""A program that runs each of its arguments as a command of fogctl."""
 
 
 class PastRelease(NamedTuple):
@@ -31,7 +50,19 @@ class PastRelease(NamedTuple):
 
 
 def last_release() -> PastRelease:
-    heading = next(line for line in (ROOT / "CHANGELOG.md").read_text().splitlines() if line.startswith("## ") and line != "## Unreleased")
+    return _parse(_headings()[0])
+
+
+def release(version: str) -> PastRelease:
+    (heading,) = (line for line in _headings() if line.startswith(f"## {version} "))
+    return _parse(heading)
+
+
+def _headings() -> list[str]:
+    return [line for line in (ROOT / "CHANGELOG.md").read_text().splitlines() if line.startswith("## ") and line != "## Unreleased"]
+
+
+def _parse(heading: str) -> PastRelease:
     match = _HEADING.fullmatch(heading)
     assert match is not None, f"CHANGELOG.md: expected '## X.Y.Z (DATE, commit 12 HEX DIGITS)', got {heading!r}"
     return PastRelease(*match.groups())
