@@ -73,7 +73,7 @@ def _pair(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:
 
 def _mix(task: str, inputs: Values, numbers: Values) -> tuple[Values, Numbers]:
     value = list(inputs["value"])
-    for i in range(len(numbers)):
+    for i in range(sum(name.startswith("from") for name in inputs)):
         value = [y + numbers[f"w{i}"] * (a - b) for y, a, b in zip(value, inputs[f"from{i}"], inputs["sent"], strict=True)]
     return {"value": value, "sent": value}, {"change": 0.0}
 

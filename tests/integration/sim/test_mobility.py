@@ -74,7 +74,7 @@ def test_gossip_mixes_only_with_those_in_range(tmp_path):
         made, costs = shares_backend(*arguments)
         run = made.run
         made.run = lambda op, task, inputs, numbers: (
-            (op == "mix" and task == "peer-2" and mixed.append(len(numbers))) or run(op, task, inputs, numbers)
+            (op == "mix" and task == "peer-2" and mixed.append(sum(name.startswith("from") for name in inputs))) or run(op, task, inputs, numbers)
         )
         return made, costs
 

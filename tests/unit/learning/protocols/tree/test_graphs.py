@@ -199,7 +199,7 @@ class Cluster:
         if run.op == "pair":
             value = get["weights"] * float(run.numbers["n"])
         else:
-            value = get["value"] + sum(float(run.numbers[f"w{i}"]) * (get[f"from{i}"] - get["sent"]) for i in range(len(run.numbers)))
+            value = get["value"] + sum(float(run.numbers[f"w{i}"]) * (get[f"from{i}"] - get["sent"]) for i in range(len(run.refs) - 2))
         self.made += 1
         value_ref, sent_ref = run.into.get("value", Handle(f"v{self.made}")), Handle(f"s{self.made}")
         self.values[name, value_ref.name] = self.values[name, sent_ref.name] = value
