@@ -1,4 +1,4 @@
-# Targets: setup demo check test docs test-ui test-cluster test-tutorials test-flower test-openvino test-models test-floors digests screens bench bench-cluster bench-loop bench-scale bench-peers chaos attacks packages test-packages arm clean.
+# `make help` lists the targets.
 # All work in a fresh clone. `make demo` installs only what the demo needs into .venv; `make setup` and the other targets add the rest.
 #
 #   make setup PYTHON=python3.12                 another interpreter (3.11 or newer)
@@ -36,10 +36,18 @@ TORCH ?=
 # where `make test-cluster` installs its servers; for root, a place that the user nobody can read
 export CLUSTER_ENGINES ?= $(CURDIR)/build/cluster
 
+# in CI and in `make release-check`, these targets fail if this machine cannot run one of their tests
+NO_SKIPS := $(if $(CI),-p support.no_skips)
+# the steps of `make chaos`
+CHAOS := chaos-simulated chaos-split chaos-live chaos-team chaos-serving chaos-restart test-slow test-slow-live
+# what `make release-check` runs, the short ones first
+TIERS ?= demo test test-claims test-ui test-tutorials test-flower test-openvino test-models test-floors test-newest \
+	test-cluster test-packages arm attacks $(CHAOS)
+
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-ui test-cluster bench-cluster test-tutorials test-flower test-openvino test-models test-floors digests screens bench bench-loop bench-scale bench-peers chaos attacks packages test-packages arm clean
+.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-claims test-ui test-cluster bench-cluster test-tutorials test-flower test-openvino test-models test-floors test-newest digests screens bench bench-loop bench-scale bench-peers chaos $(CHAOS) attacks packages test-packages arm release-check clean
 
 help:
 	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
@@ -47,6 +55,7 @@ help:
 	@echo "make check   format, lint, types, import rules, the docs, and the unit tests with a few seeds of each campaign; no broker"
 	@echo "make test    the same with more seeds, and the integration, compatibility, contract, broker and end-to-end tests"
 	@echo "make docs    regenerate the reference and the plots in docs, and build the site into build/site"
+	@echo "make test-claims  the slow tests that guard claims of the README, such as an upgrade and a takeover (apt install postgresql)"
 	@echo "make test-ui  all tests of the web page in Chromium (apt install chromium), and of its HTTP API"
 	@echo "make test-cluster  install RabbitMQ, PostgreSQL and SeaweedFS into build/cluster with micromamba, and test a fleet with a standby on them"
 	@echo "make test-tutorials  type the commands of the tutorials against the demo's fleet"
@@ -54,6 +63,7 @@ help:
 	@echo "make test-openvino  install ONNX Runtime's OpenVINO build into build/openvino, and serve through it"
 	@echo "make test-models  the tests that download pretrained models (DINOv2, ResNet-50 and DistilBERT, 460 MB)"
 	@echo "make test-floors  install the oldest versions that pyproject.toml allows into build/floors; train, serve and export with them"
+	@echo "make test-newest  install each role's extras alone, in their newest versions, into build/newest; do each role's job with them"
 	@echo "make digests BASE=COMMIT  run small seeded jobs of every method with this tree and that commit, and compare the weights"
 	@echo "make screens record the screens of fogctl anew in tests/golden/screens, after a change of what it prints"
 	@echo "make bench   measure against a bare MQTT loop, numpy and torch; writes bench/results/latest.json"
@@ -62,10 +72,12 @@ help:
 	@echo "make bench-scale  the coordinator with 250 to 5 000 stand-in agents, played and live (about six minutes; ARGS=\"--nodes 1000\")"
 	@echo "make bench-cluster  kills, takeovers, 5 000 agents and 100 schedules of faults on those servers (an hour; ARGS=--help)"
 	@echo "make chaos   6 000 simulated and more than 50 live schedules of faults, serving under faults, then every test with all of its cases (hours; SEED=N for other schedules)"
+	@echo "             its steps: $(CHAOS)"
 	@echo "make attacks mutated messages against fleets with jobs of fedavg and fog, for ten minutes (ARGS=\"--minutes 60 --jobs fog-d2d\")"
 	@echo "make packages  the wheel and the Debian packages, into dist (ARCH=arm64 PY=3.13 for other machines)"
 	@echo "make test-packages  as root: lintian, then the commands of the tutorial for real machines, upgrade and purge on four Debian machines in namespaces"
 	@echo "make arm     as root: the arm64 package on an emulated machine without torch, as the averaging server of a job"
+	@echo "make release-check  as root: every tier of tests on this commit, with one table; goes on where it stopped (hours; TIERS=... for some)"
 	@echo "make clean   remove caches and build outputs (rm -rf .venv to begin anew)"
 
 setup: $(READY)
@@ -106,6 +118,9 @@ pytest-check: $(READY)
 
 pytest-test: $(READY)
 	$(PYTEST) -n $(WORKERS) --tier test $(TESTS) $(ARGS)
+
+test-claims: $(READY)
+	$(PYTEST) -n 2 --tier chaos $(NO_SKIPS) $$(grep -v '^#' tests/claims.txt) $(ARGS)
 
 test-ui: $(READY)
 	@command -v chromium >/dev/null || { echo "make test-ui needs Chromium: apt install chromium" >&2; exit 2; }
@@ -148,6 +163,9 @@ test-models: $(READY)
 test-floors:
 	"$(or $(PYTHON),python3)" tests/floors/run.py --pip-args="$(PIP_ARGS)" -- $(ARGS)
 
+test-newest:
+	"$(or $(PYTHON),python3)" tests/newest/run.py --pip-args="$(PIP_ARGS)" -- $(ARGS)
+
 digests: $(READY)
 	$(BIN)/python -m bench.digests $(if $(BASE),--base "$(BASE)") $(ARGS)
 
@@ -167,13 +185,30 @@ bench-scale: $(READY)
 	$(BIN)/python -m bench.scale core tables live live-job $(ARGS)
 
 chaos: $(READY)
+	@$(MAKE) --no-print-directory -j1 $(CHAOS)
+
+chaos-simulated: $(READY)
 	$(CAMPAIGN) --schedules 5000
+
+chaos-split: $(READY)
 	$(CAMPAIGN) --schedules 1000 --only split-serving
+
+chaos-live: $(READY)
 	$(BIN)/python -m bench.chaos --minutes 25 --first $(SEED) $(ARGS)
+
+chaos-team: $(READY)
 	$(BIN)/python -m bench.chaos --team --singles 1 --first $(SEED)
+
+chaos-serving: $(READY)
 	$(BIN)/python -m bench.chaos.serving
+
+chaos-restart: $(READY)
 	$(BIN)/python -m bench.chaos.serving.restart
+
+test-slow: $(READY)
 	$(PYTEST) -n auto --tier chaos tests/unit tests/integration tests/compat
+
+test-slow-live: $(READY)
 	$(BIN)/python -m pytest --tier chaos $(LIVE)
 
 attacks: $(READY)
@@ -187,12 +222,15 @@ packages: build/pip/bin/pip
 	build/pip/bin/python deploy/debian/build.py --arch "$(ARCH)" --python $(PY) $(if $(TORCH),--torch $(TORCH)) --pip-args="$(PIP_ARGS)"
 
 test-packages: $(READY) packages
-	$(BIN)/python -m pytest --tier chaos -s tests/packages --ignore tests/packages/test_arm.py $(ARGS)
+	$(BIN)/python -m pytest --tier chaos $(NO_SKIPS) -s tests/packages --ignore tests/packages/test_arm.py $(ARGS)
 
 arm: $(READY)
 	$(MAKE) packages PY=3.11
 	$(MAKE) packages ARCH=arm64 TORCH=none
-	BOARD_PYTHON=$(PY) $(BIN)/python -m pytest --tier chaos -s tests/packages/test_arm.py $(ARGS)
+	BOARD_PYTHON=$(PY) $(BIN)/python -m pytest --tier chaos $(NO_SKIPS) -s tests/packages/test_arm.py $(ARGS)
+
+release-check: $(READY)
+	@$(BIN)/python -m tools.release_check $(TIERS)
 
 clean:
 	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache build dist out *.egg-info

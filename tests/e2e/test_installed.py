@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from fog_common.program.version import VERSION
 from foglearn.bundled import bundled_files
 from support.broker import needs
 from support.paths import ROOT
@@ -38,6 +39,7 @@ def test_a_new_project_and_an_example_run_outside_the_checkout(source: str, temp
     if source == "wheel":
         output(*PIP, "wheel", "--no-deps", ROOT, cwd=tmp_path)
         requirement = str(next(tmp_path.glob("foglearn-*.whl")))
+        assert Path(requirement).name.startswith(f"foglearn-{VERSION}-")
     else:
         needs("git", shutil.which("git"))
         if not (ROOT / ".git").exists():
@@ -50,6 +52,11 @@ def test_a_new_project_and_an_example_run_outside_the_checkout(source: str, temp
     (next(tmp_path.glob("venv/lib/*/site-packages")) / "libraries.pth").write_text("\n".join(site.getsitepackages()))
     (work := tmp_path / "work").mkdir()
     assert Path(output(python, "-c", "import foglearn; print(foglearn.__file__)", cwd=work).strip()).is_relative_to(tmp_path)
+
+    for program in ("fogctl", "fog-agent", "fog-coordinator"):
+        assert output(fogctl.with_name(program), "--version", cwd=work).split()[-1] == VERSION
+    if ".dev" in VERSION and (ROOT / ".git").exists():  # between releases
+        assert VERSION.endswith("+g" + output("git", "rev-parse", "HEAD", cwd=ROOT)[:8])
 
     assert "`fogctl examples`" in output(fogctl, "sim", "examples/digits.yaml", cwd=work, code=2)
     assert output(fogctl, "docs", "tls", cwd=work) == (ROOT / "docs/how-to/tls.md").read_text(encoding="utf-8")

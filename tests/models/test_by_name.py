@@ -1,4 +1,4 @@
-"""`model: {name: pretrained}` with real models. These tests download them, so only `make test-models` runs them."""
+"""`model: {name: pretrained}` with real models. These tests download them: make test-models."""
 
 from __future__ import annotations
 

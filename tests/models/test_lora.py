@@ -1,8 +1,9 @@
-"""The template `lora` with the real DistilBERT. These tests download it, so only `make test-models` runs them."""
+"""The template `lora` with a tiny BERT, and with the real DistilBERT, which the tests download: make test-models."""
 
 from __future__ import annotations
 
 import os
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from transformers import AutoConfig, AutoTokenizer
 
 import foglearn
 from support.example_projects import SLOW_S, fogctl, operated_fleet, sets
+from support.pretrained import WORDS, checkpoint
 
 BASE = "distilbert/distilbert-base-uncased"
 SHORT = sets("train.rounds=2", "stragglers.deadline_s=600")
@@ -28,6 +30,18 @@ def check(weights: str, metrics: dict[str, Any]) -> None:
 def project(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Path:
     fogctl(capsys, "new", tmp_path / "reviews", "--template", "lora")
     return tmp_path / "reviews"
+
+
+def test_another_base_learns_the_nodes_texts_and_the_result_holds_only_adapters_and_head(project, tmp_path, capsys, monkeypatch):
+    checkpoint(project / "base", "bert")
+    rows = [f"{' '.join(text)},{label}" for label, words in enumerate(WORDS.values()) for text in product(words, repeat=3)]
+    (folder := tmp_path / "data/reports").mkdir(parents=True)
+    (folder / "texts.csv").write_text("\n".join(["text,label", *rows]))
+    monkeypatch.setenv("FOGLEARN_DATA", str(folder.parent))
+    changes = sets(*(f"learner.arguments.{each}" for each in ("base=base", "data=reports", "targets=[query,value]", "lr=0.02")))
+    data = fogctl(capsys, "sim", project / "job.yaml", "--nodes", 2, "--out", tmp_path, *SHORT, *changes)
+    assert data["accuracy"] > 0.9
+    assert sum(array.size for array in foglearn.load(data["result"]["weights"]).values()) == 2 * (2 * 8 * 16) + (16 + 1) * 2
 
 
 def test_the_simulated_result_classifies_new_sentences(project: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
