@@ -108,4 +108,4 @@ def test_the_reference_resumes_both_kinds_of_recordings_on_this_processor(refere
     end = convert(reference.end_of(CHECKPOINTS / "v3/fedavg-topk.xz", "open"), Outcome)
     assert not difference(resume(recording, recording.cases["open"]), end)
     fleet = recordings.Recording(2, "fmtl", tmp_path)
-    assert not recordings.difference(reference.end_of(fleet.path, recordings.KILLED), fleet.models(recordings.ENDED))
+    assert not recordings.difference(reference.end_of(fleet.path, recordings.KILLED), fleet.models(fleet.job(recordings.ENDED)))
