@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import cache
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Annotated
@@ -105,13 +106,19 @@ def main(arguments: Sequence[str] | None = None) -> None:
     sys.exit(run(sys.argv[1:] if arguments is None else list(arguments)))
 
 
+@cache
+def _parser() -> Callable[..., object]:
+    """Build the parsers of all commands once. Calling `app` would build them for each command that this process runs."""
+    return typer.main.get_command(app)
+
+
 def run(arguments: list[str]) -> int:
     """Run one command; returns its exit code. A usage error of typer (a missing argument, an unknown option) is bad input: 2."""
     for noun in ("methods", "models"):  # `fogctl models` stands for `fogctl models list`
         if arguments[:1] == [noun] and (len(arguments) == 1 or (arguments[1].startswith("-") and arguments[1] not in ("-h", "--help"))):
             arguments.insert(1, "list")
     try:
-        code = app(arguments, prog_name="fogctl", standalone_mode=False)
+        code = _parser()(arguments, prog_name="fogctl", standalone_mode=False)
     except typer.Abort:
         return 130
     except typer.Exit as end:

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 
 from fog_agent.supervised import exit_reason
 from fog_common.program.child import environment
+from fog_common.program.tether import tethered
 
 
 def run_module(module: str, *arguments: str, given: bytes = b"") -> tuple[bytes, str]:
     """Wait for `python -m MODULE`, which ends with this process; returns (its output, why it has failed or ''). given: its input."""
-    command = [sys.executable, "-m", "fog_common.program.tether", str(os.getpid()), sys.executable, "-m", module, *arguments]
+    command = tethered(sys.executable, "-m", module, *arguments)
     try:
         ended = subprocess.run(command, input=given, capture_output=True, check=False, env=environment())
     except OSError as error:

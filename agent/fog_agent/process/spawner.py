@@ -171,6 +171,7 @@ class Spawner:
 def warm_up() -> None:
     """Import the modules of every worker, without starting a thread."""
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # otherwise numpy starts threads, which do not survive a fork
+    gc.disable()  # imports make many objects, and all of them stay
     import fog_agent.worker.threads  # noqa: F401
 
     if importlib.util.find_spec("torch") is not None:
@@ -182,6 +183,7 @@ def warm_up() -> None:
         importlib.import_module("fog_learning.core.registry").METHODS.load()
     gc.collect()
     gc.freeze()  # otherwise the collector touches, and so copies, every shared page
+    gc.enable()
 
 
 def _kill(pid: int) -> None:

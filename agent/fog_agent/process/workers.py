@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import glob
 import logging
-import os
 import queue
 import signal
 import socket
@@ -35,9 +34,9 @@ from fog_agent.supervised import exit_reason
 from fog_agent.supervisor import CANNOT_START
 from fog_agent.worker import pipe
 from fog_agent.worker.frames import Assign, State, Stop, Throttle, WorkerSetup
-from fog_common.program import tether
 from fog_common.program.child import environment, resident_bytes
 from fog_common.program.logs import without_stamp
+from fog_common.program.tether import tethered
 from fog_common.wire.messages import DesiredJob, WorkerState
 from fog_common.wire.text import printable
 
@@ -72,8 +71,7 @@ class WarmSpawner:
 
     def _run(self, path: str) -> int:
         """Run one spawner to its end; returns its exit code."""
-        tether = [sys.executable, "-m", "fog_common.program.tether", str(os.getpid())]
-        command = [*tether, sys.executable, "-m", "fog_agent.process.spawner", "--socket", path]
+        command = tethered(sys.executable, "-m", "fog_agent.process.spawner", "--socket", path)
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment(), start_new_session=True) as process:
             for line in process.stdout or ():
                 if line == b"ready\n":
@@ -358,7 +356,7 @@ class _Worker:
 def _subprocess(command: list[str], sock: socket.socket, log_fd: int) -> Process:
     """Start a worker in a session of its own, so that Ctrl-C in a terminal reaches only the daemon, which ends its workers in order."""
     fd = sock.fileno()
-    tied = [sys.executable, "-IS", tether.__file__, str(os.getpid()), *command, "--fd", str(fd)]  # it needs the standard library only
+    tied = tethered(*command, "--fd", str(fd))
     return subprocess.Popen(tied, stdin=subprocess.DEVNULL, stdout=log_fd, stderr=log_fd, env=environment(), pass_fds=(fd,), start_new_session=True)
 
 

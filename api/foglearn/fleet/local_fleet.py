@@ -32,6 +32,7 @@ from fog_common.program.child import environment
 from fog_common.program.extras import require_extra
 from fog_common.program.logs import last_lines
 from fog_common.program.ports import free_port
+from fog_common.program.tether import tethered
 from fog_common.signing import public_line
 from fog_common.wire.api.states import ONLINE
 from fog_common.wire.api.verbs import ListNodes
@@ -115,7 +116,7 @@ class LocalFleet:
         try:
             self.broker = self._start_broker("mosquitto" if self.sites else self._broker_kind)
             self._start_sites()
-            if self._backend == "torch":
+            if self._forks_workers():
                 self.start_spawner()
             self.start_coordinator()
             if self._start_agents:
@@ -228,6 +229,10 @@ class LocalFleet:
         }
         self.spawn("coordinator", [sys.executable, "-m", "fog_coordinator.shell.app", "run", "--config", str(self._write("coordinator", config))])
 
+    def _forks_workers(self) -> bool:
+        """Whether the fleet has a spawner. It pays only for workers that import torch."""
+        return self._backend == "torch"
+
     def start_spawner(self) -> None:
         """Start the process that has imported torch and forks the workers."""
         self.spawn("spawner", [sys.executable, "-m", "fog_agent.process.spawner", "--socket", str(self._spawner_socket)], stdin=subprocess.PIPE)
@@ -250,7 +255,7 @@ class LocalFleet:
             "http": {"port": 0},
             "energy": {"reader": "model"},  # each agent would count the whole machine's meter
         }
-        if self._backend == "torch":
+        if self._forks_workers():
             config["spawner"] = str(self._spawner_socket)
         if data := os.environ.get("FOGLEARN_DATA"):  # NAME/agent-1 stands for that node's own disk
             own = [folder for folder in Path(data).expanduser().absolute().glob(f"*/{node}") if is_id(folder.parent.name)]
@@ -282,10 +287,9 @@ class LocalFleet:
     def spawn(self, name: str, command: list[str], **options: Any) -> None:
         log = open(self.folder / f"{name}.log", "ab")  # noqa: SIM115 - the child keeps it
         stdin = options.pop("stdin", subprocess.DEVNULL)
-        tethered = [sys.executable, "-m", "fog_common.program.tether", str(os.getpid()), *command]
         with log:
             self.processes[name] = subprocess.Popen(
-                tethered,
+                tethered(*command),
                 stdin=stdin,
                 stdout=log,
                 stderr=log,

@@ -13,9 +13,13 @@ import ctypes
 import os
 import signal
 import sys
-from typing import Final
 
-_PR_SET_PDEATHSIG: Final = 1
+_PR_SET_PDEATHSIG = 1
+
+
+def tethered(*command: str) -> list[str]:
+    """Return a command that runs `command` tied to this process. The tether needs only the standard library, so it skips `site`."""
+    return [sys.executable, "-IS", __file__, str(os.getpid()), *command]
 
 
 def die_with_parent(parent: int) -> None:

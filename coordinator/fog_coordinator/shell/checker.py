@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import queue
 import shutil
 import subprocess
@@ -18,8 +17,8 @@ from blake3 import blake3
 
 from fog_common.errors import ConfigError, Refused, TooLarge
 from fog_common.files.folder import FileFolder
-from fog_common.program import tether
 from fog_common.program.child import environment
+from fog_common.program.tether import tethered
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import files_of
 from fog_common.wire.serving import Export
@@ -105,7 +104,7 @@ class Checker:
             if value is not None:
                 (self._scratch / option).write_bytes(msgspec.json.encode(value))
                 arguments.append(f"--{option}={self._scratch / option}")
-        command = [sys.executable, "-IS", tether.__file__, str(os.getpid()), *self._command, *arguments]
+        command = tethered(*self._command, *arguments)
         with open(self._scratch / "output", "wb") as output:
             # In a session of its own, Ctrl-C ends the coordinator without a failure of the check.
             child = subprocess.run(

@@ -68,7 +68,11 @@ class Code:
         self.doing = f"importing {module}"
         if not self.folder and (spec := find_spec(module.partition(".")[0])) is not None and spec.origin:
             self.folder = str(Path(spec.origin).parent) if spec.submodule_search_locations else spec.origin
-        namespace = import_module(module)
+        gc.disable()  # imports make many objects, and nearly all of them stay
+        try:
+            namespace = import_module(module)
+        finally:
+            gc.enable()
         if not hasattr(namespace, name):
             raise Mistake(f"{self._setup['section']}: module {module} ({getattr(namespace, '__file__', 'built in')}) defines no {name}")
         return getattr(namespace, name)

@@ -124,8 +124,7 @@ class ProviderProcess:
     def _watch(self) -> None:
         """Thread: start the process, and end it when that is due. The kernel kills it when this thread, its parent, dies."""
         fd, limits = self._theirs.fileno(), self._limits
-        tied = [sys.executable, "-IS", tether.__file__, str(os.getpid())]
-        command = [*tied, sys.executable, "-m", self._module, str(fd), self._provider, str(limits.threads)]
+        command = tether.tethered(sys.executable, "-m", self._module, str(fd), self._provider, str(limits.threads))
         null = subprocess.DEVNULL  # a library's messages may quote inputs
         process = None
         try:
