@@ -29,6 +29,8 @@ class TreeSearch:
         self._names = sorted(costs.places)
         self._left = EFFORT
         self._seen: dict[tuple[str | None, ...], float] = {}
+        self._proposed: dict[tuple[str | None, ...], float] = {}
+        """The price of each proposal as it was made, with its unused nodes. Most moves propose what another has proposed before."""
         self._visited: set[tuple[str | None, ...]] = set()
         self._best: tuple[tuple[float, float], Parents] = ((math.inf, 0.0), {})
 
@@ -64,6 +66,12 @@ class TreeSearch:
     def _price(self, parents: Parents) -> float:
         """Return the smoothed price, and note the tree if it is the best so far."""
         self._left -= 1 + len(parents) // 4
+        key = tuple(map(parents.get, self._names))
+        if key not in self._proposed:
+            self._proposed[key] = self._price_anew(parents)
+        return self._proposed[key]
+
+    def _price_anew(self, parents: Parents) -> float:
         if (tree := self._costs.used(parents)) is None or not self.allows(tree):
             return math.inf
         if (key := tuple(map(tree.get, self._names))) not in self._seen:
