@@ -19,8 +19,8 @@ PIP_ARGS ?=
 LIVE := tests/contract tests/broker tests/e2e
 TESTS ?= tests/unit tests/integration tests/compat $(LIVE)
 CORES := $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
-# processes of `make test`: two for each core, as tests with brokers and fleets often wait
-WORKERS ?= $(or $(FLEETS),$(shell echo $$((2 * $(CORES)))))
+# processes of `make test`: three for two cores, as tests with brokers and fleets often wait
+WORKERS ?= $(or $(FLEETS),$(shell echo $$(((3 * $(CORES) + 1) / 2))))
 # one process runs all tests of a file, which share its fleets and simulations; tests/conftest.py orders the files
 PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 ARGS ?=

@@ -1,11 +1,13 @@
 """Fixtures and settings of all tests."""
 
+import contextlib
+import fcntl
 import gc
 import logging
 import os
 import signal
 import tempfile
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
@@ -14,6 +16,7 @@ from hypothesis import settings
 from support import few, real_data
 from support.broker import broker
 from support.paths import TESTS
+from support.warm_start import warm_starts
 
 __all__ = ["broker", "real_data"]
 
@@ -31,6 +34,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     few.tier = config.getoption("--tier")
+    config.addinivalue_line("markers", "worker_imports(modules): the spawner of its fleet imports them once, for all workers")
+    config.addinivalue_line("markers", "cold_start: its fleets start their programs anew, instead of forking them (support/warm_start.py)")
     fixed = few.tier != "chaos" or bool(os.environ.get("CI"))
     # no deadline: how long an example takes says more of the machine than of the code
     settings.register_profile("foglearn", deadline=None, derandomize=fixed, max_examples=few.draws(100))
@@ -42,6 +47,28 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_collection() -> None:
     gc.disable()
+
+
+@contextlib.contextmanager
+def one_at_a_time(file: Path) -> Iterator[None]:
+    """Let the processes of a parallel run take turns, so that the first one fills a cache on disk and the others read it."""
+    with file.open() as opened:
+        fcntl.flock(opened, fcntl.LOCK_EX)
+        yield
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Compile each file of tests, and what it imports, once."""
+    with one_at_a_time(collector.path) if isinstance(collector, pytest.Module) else contextlib.nullcontext():
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True, specname="pytest_collection_modifyitems")
+def pytest_collection_modifyitems_in_turn() -> Generator[None, object, object]:
+    """In this hook, hypothesis parses every module of the project for its constants."""
+    with one_at_a_time(TESTS / "support/few.py"):
+        return (yield)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -63,15 +90,25 @@ def interleave(items: list[pytest.Item]) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_protocol() -> Generator[None, object, object]:
-    """Undo the logging that a program set up inside a test: its handler would write to that test's closed stream in all later ones."""
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Let fleets start warm, and undo the logging that a program set up inside a test: its handler would write to a closed stream in later ones."""
+    cold = few.tier == "chaos" or item.get_closest_marker("cold_start") is not None
+    imports = [module for mark in item.iter_markers("worker_imports") for module in mark.args]
     root = logging.getLogger()
     handlers, level = list(root.handlers), root.level
     try:
-        return (yield)
+        with contextlib.nullcontext() if cold else warm_starts(imports):
+            return (yield)
     finally:
         root.handlers[:] = handlers
         root.setLevel(level)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_survivors() -> None:
+    """What is left of earlier files is mostly libraries that they imported, which the garbage collector can skip from now on."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_collection_finish() -> None:

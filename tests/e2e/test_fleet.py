@@ -83,6 +83,7 @@ def test_the_coordinator_and_the_broker_die_and_come_back(fleet: Fleet, client: 
     assert all(record["updates"] == 3 for record in status["history"])
 
 
+@pytest.mark.cold_start
 def test_an_agent_killed_leaves_no_worker_and_comes_back(fleet: Fleet, client: Client):
     job = fleet.submit(client, **ENDLESS)
     fleet.in_round(client, job, 3)

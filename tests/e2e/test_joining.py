@@ -53,6 +53,8 @@ AGENT = [sys.executable, "-m", "fog_agent.app"]
 ENDLESS = {"rounds": 100_000}
 Capture = pytest.CaptureFixture[str]
 
+pytestmark = pytest.mark.cold_start  # secrets are looked for in the command line and the environment of each program
+
 
 class Joinable(SecureFleet):
     def enroll(self, capsys: Capture, *arguments: str) -> list[Invitation]:

@@ -24,6 +24,7 @@ def check_photos(url, model, photo):
         assert np.allclose(scores["data"], expected, atol=1e-3, rtol=0) and label["data"] == [photo.parent.name]
 
 
+@pytest.mark.worker_imports("transformers.models.resnet.modeling_resnet", "transformers.models.auto.modeling_auto", "onnxscript")
 def test_photos_on_the_nodes_become_a_model_that_answers_a_jpeg(tmp_path, capsys, monkeypatch):
     from tritonclient import http
 
@@ -34,7 +35,7 @@ def test_photos_on_the_nodes_become_a_model_that_answers_a_jpeg(tmp_path, capsys
     (checkpoint(tmp_path / "tiny", "resnet") / "README.md").write_text("---\nlicense: mit\n---\n")
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path / "data"))
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
-    with operated_fleet(tmp_path / "fleet") as (fleet, _), foglearn.connect() as api:
+    with operated_fleet(tmp_path / "fleet", forked=True) as (fleet, _), foglearn.connect() as api:
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "operator"))  # the nodes have only the registry
         fogctl(capsys, "device", "add", "cam-1", "--site", "home")
         model = trained(tmp_path, capsys, "parts", {"name": "pretrained", "source": "tiny", "classes": 3}, data)

@@ -5,6 +5,7 @@ import signal
 import urllib.request
 
 import numpy as np
+import pytest
 
 from e2e.conftest import Fleet
 from fog_agent.app import main
@@ -25,6 +26,7 @@ JOB = {
 }
 
 
+@pytest.mark.worker_imports("opacus")
 def test_a_budget_from_its_first_job_to_its_end(tmp_path, capsys):
     needs("mosquitto", find_mosquitto())
     rows = np.random.default_rng(0).normal(size=(400, 2))

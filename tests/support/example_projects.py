@@ -33,10 +33,13 @@ def sets(*changes: str) -> list[str]:
 
 
 @contextlib.contextmanager
-def operated_fleet(folder: Path, **agent_options: Any) -> Iterator[tuple[Fleet, Client]]:
-    """Two agents and the cloud's, each of which starts its own workers. fogctl talks to them, and signs with the key that they trust."""
+def operated_fleet(folder: Path, forked: bool = False, **agent_options: Any) -> Iterator[tuple[Fleet, Client]]:
+    """Two agents and the cloud's. fogctl talks to them, and signs with the key that they trust.
+
+    forked: workers come from the fleet's spawner. Otherwise each agent starts its own.
+    """
     needs("mosquitto", find_mosquitto())
-    options = {"spawner": "", **agent_options}
+    options = agent_options if forked else {"spawner": "", **agent_options}
     with Fleet(folder, 2, broker="mosquitto", agent_options=options) as fleet, fleet.client(60.0) as client, pytest.MonkeyPatch.context() as patch:
         patch.setenv("FOGLEARN_BROKER", f"127.0.0.1:{fleet.broker_config.port}")
         patch.setenv("FOGLEARN_SIGNING_KEY", str(fleet.signing_key))

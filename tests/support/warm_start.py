@@ -1,0 +1,156 @@
+"""Starts the programs of a local fleet by forking a process that has imported them already.
+
+Imports are most of what a short-lived fleet costs. Each program gets one warm process, which has that program's modules and no others, and a
+fork of it runs `main` with the arguments, environment and folder of the real command. Agents get their workers from the fleet's spawner.
+
+A test needs the mark `cold_start` if it reads the command line or the first environment of a process, or is about an agent's own children.
+`--tier chaos` starts everything cold.
+The mark `worker_imports(MODULE, ...)` names heavy libraries that several workers of a test need.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import gc
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+from functools import cache, partial
+from importlib import import_module
+
+from fog_agent.process.forked import Forked
+from fog_agent.process.spawner import Spawner, warm_up
+from fog_common.program.child import environment
+
+SPAWNER = "fog_agent.process.spawner"
+LATER_IMPORTS = {
+    "fog_agent.app": ("fog_common.bus.mqtt",),
+    "fog_coordinator.shell.app": ("fog_coordinator.shell.process", "sqlalchemy.dialects.sqlite"),
+    SPAWNER: (),
+}
+"""Program -> modules that it imports once it runs."""
+READ_AT_START = ("PYTHON", "LD_")
+"""Prefixes of the variables that a running interpreter no longer reads."""
+
+
+@contextlib.contextmanager
+def warm_starts(worker_imports=()):
+    """Let every LocalFleet fork its programs. A command with anything before `python -m` is run as it stands.
+
+    worker_imports: modules that the fleet's spawner imports once, in place of each of its workers.
+    """
+    from foglearn.fleet.local_fleet import LocalFleet  # not at the top, since a warm process runs this file
+
+    cold_spawn, cold_forks_workers = LocalFleet.spawn, LocalFleet._forks_workers
+
+    def spawn(fleet, name, command, **options):
+        if command[:2] != [sys.executable, "-m"] or command[2] not in LATER_IMPORTS or options not in ({}, {"stdin": subprocess.PIPE}):
+            cold_spawn(fleet, name, command, **options)
+            return
+        env, imports = environment(OMP_NUM_THREADS="1", PYTHONUNBUFFERED="1"), worker_imports if command[2] == SPAWNER else ()
+        with (fleet.folder / f"{name}.log").open("ab") as log:
+            fleet.processes[name] = WarmProcess(command, env, imports, log.fileno())
+
+    def forks_workers(fleet):
+        """A warm spawner costs nothing, so it also pays for workers without torch."""
+        return type(fleet).spawn is spawn or cold_forks_workers(fleet)
+
+    LocalFleet.spawn, LocalFleet._forks_workers = spawn, forks_workers
+    try:
+        yield
+    finally:
+        LocalFleet.spawn, LocalFleet._forks_workers = cold_spawn, cold_forks_workers
+
+
+class WarmProcess:
+    """A fork of a warm process, with as much of `subprocess.Popen` as fleets use."""
+
+    def __init__(self, command, env, imports, log_fd):
+        self.args, self.returncode = command, None
+        path = _warm_process(command[2], frozenset(item for item in env.items() if item[0].startswith(READ_AT_START)))
+        self.stdin, theirs = socket.socketpair()
+        with theirs:
+            forked = Forked(path, theirs, log_fd)
+        self.pid = forked.pid
+        self.stdin.sendall(json.dumps({"argv": command[2:], "env": env, "cwd": os.getcwd(), "imports": imports}).encode() + b"\n")
+        self._waiter = threading.Thread(target=lambda: setattr(self, "returncode", forked.wait()), daemon=True)
+        self._waiter.start()
+
+    def poll(self):
+        return self.returncode
+
+    def wait(self, timeout=None):
+        self._waiter.join(timeout)
+        if self.returncode is None:
+            raise subprocess.TimeoutExpired(self.args, timeout)
+        return self.returncode
+
+    def send_signal(self, number):
+        if self.returncode is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+    def kill(self):
+        self.send_signal(signal.SIGKILL)
+
+
+@cache
+def _warm_process(program, variables):
+    """Start the warm process of a program, and return the path of its socket. It ends, with its forks, when this process does."""
+    folder = tempfile.TemporaryDirectory(prefix="foglearn-warm-")
+    path = f"{folder.name}/socket"
+    env = os.environ | dict(variables)
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    process = subprocess.Popen([sys.executable, __file__, program, path], env=env, start_new_session=True, text=True, **pipes)
+    atexit.register(folder.cleanup)
+    atexit.register(process.communicate)
+    said = []
+    for line in process.stdout:
+        if line == "ready\n":
+            return path
+        said.append(line)
+    raise OSError(f"{program} cannot be imported: {''.join(said)}")
+
+
+def _run(set_by_imports, fd):
+    """In the fork: become the program that the request names. The socket is its standard input from then on."""
+    os.dup2(fd, 0)
+    os.close(fd)
+    request = json.loads(sys.stdin.buffer.readline())
+    os.environ.clear()
+    os.environ.update(set_by_imports | request["env"])
+    os.chdir(request["cwd"])
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    sys.argv = request["argv"]
+    _import_all(request["imports"])
+    return sys.modules[sys.argv[0]].main() or 0
+
+
+def _import_all(modules):
+    gc.disable()
+    for module in modules:
+        import_module(module)
+    gc.freeze()
+    gc.enable()
+
+
+def _serve(program, path):
+    inherited = set(os.environ)
+    _import_all([program, *LATER_IMPORTS[program]])
+    if program == SPAWNER:
+        warm_up()
+    set_by_imports = {name: value for name, value in os.environ.items() if name not in inherited}
+    spawner = Spawner(path, partial(_run, set_by_imports), sys.stdin.fileno())
+    sys.stdout.write("ready\n")
+    spawner.run()
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    _serve(*sys.argv[1:])
