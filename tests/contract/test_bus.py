@@ -237,11 +237,11 @@ def test_connected_tells_the_largest_payload(rig: Rig) -> None:
     ada.close()
 
 
-@pytest.mark.parametrize("topic", ["", "a/+/b", "a/#"])
-def test_a_filter_is_not_a_topic(rig: Rig, topic: str) -> None:
+def test_a_filter_is_not_a_topic(rig: Rig) -> None:
     ada, _ = up(rig, "ada")
-    with pytest.raises(ValueError, match="not a topic"):
-        ada.publish(topic, b"x")
+    for topic in ("", "a/+/b", "a/#"):
+        with pytest.raises(ValueError, match="not a topic"):
+            ada.publish(topic, b"x")
 
 
 def test_a_handler_that_raises_ends_nothing(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:

@@ -65,13 +65,21 @@ def imports(name: str) -> set[tuple[str, int]]:
 def imported(tree: ast.Module) -> Iterator[tuple[str, int]]:
     """As `imports`, for any syntax tree."""
     names = product()
-    for node in ast.walk(tree):
+    for node in statements(tree):
         if isinstance(node, ast.Import):
             yield from ((alias.name, node.lineno) for alias in node.names if alias.name in names)
         elif isinstance(node, ast.ImportFrom) and node.module in names:
             for alias in node.names:
                 inner = f"{node.module}.{alias.name}"
                 yield (inner if inner in names else str(node.module)), node.lineno
+
+
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Every statement below a node. Most of a tree is expressions, and these hold no statements."""
+    for field in ("body", "orelse", "handlers", "finalbody", "cases"):
+        for inner in getattr(node, field, ()):
+            yield inner
+            yield from statements(inner)
 
 
 def circles(edges: dict[str, set[str]]) -> list[list[str]]:

@@ -3,7 +3,9 @@
 import pytest
 
 from fog_common.errors import ConfigError
+from fog_coordinator.placement import tree_search
 from fog_learning.core.job_reader import job_from
+from fog_learning.protocols.rounds import local_steps
 from fog_sim.campaign import chaos
 from fog_sim.costs import shares_backend, torch_backend
 from fog_sim.experiments import fog_trees
@@ -14,6 +16,12 @@ from fog_sim.world import Simulation
 from support.mobility import TWO_GROUPS, finished, on_a_line
 
 SWAPPING = TWO_GROUPS | {3: [(10, 20), (11, 1020)], 6: [(10, 1020), (11, 20)]}
+
+
+@pytest.fixture
+def short_search(monkeypatch):
+    """For tests of when a tree changes, in which the coordinator searches every second. Two far groups need no random restarts."""
+    monkeypatch.setattr(tree_search, "RESTARTS", 0)
 
 
 def job(rounds=24, **placement):
@@ -70,6 +78,7 @@ def test_the_root_goes_to_the_data_if_it_may_and_only_nodes_with_the_right_head(
     assert [entry["node"] for entry in tree(world, spec=job(roles={}))["nodes"] if entry["slot"] < 0] == ["cloud-1", "node-2"]
 
 
+@pytest.mark.usefixtures("short_search")
 @pytest.mark.parametrize("lose_journal", [False, True])
 def test_clusters_follow_the_nodes_and_the_result_is_that_of_the_star(tmp_path, lose_journal):
     world = on_a_line(tmp_path, SWAPPING, rules=chaos.LARGE_FLEET)
@@ -87,13 +96,16 @@ def test_clusters_follow_the_nodes_and_the_result_is_that_of_the_star(tmp_path, 
     assert all(record["slots"] == 6 for record in world.status("chaos")["history"])
 
 
+@pytest.mark.usefixtures("short_search")
 @pytest.mark.parametrize("keys", [{"period": [2]}, {"deep": ["fc1"], "deep_every": 3}, {"server_optimizer": "adam", "local_steps": "auto"}])
-def test_a_tree_changes_under_other_keys_of_fog(tmp_path, keys):
+def test_a_tree_changes_under_other_keys_of_fog(tmp_path, monkeypatch, keys):
+    monkeypatch.setattr(local_steps, "MOST_STEPS", 20)  # on these slow links `auto` would take a thousand
     world = on_a_line(tmp_path, SWAPPING, torch_backend)
     status = finished(world, job(16, hold_s=0) | {"method": {"name": "fog", "local_steps": 1, **keys}})
     assert changes(world) and all(record["slots"] == 6 for record in status["history"])
 
 
+@pytest.mark.usefixtures("short_search")
 def test_a_short_absence_or_a_small_gain_changes_nothing(tmp_path):
     away = TWO_GROUPS | {3: [(10, 20), (11, 1020), (15, 1020), (16, 20)]}
     for ways, rules, expected in ((away, {"hold_s": 12}, 0), (away, {"hold_s": 0}, 2), (SWAPPING, {"margin": 0.9}, 0)):

@@ -52,7 +52,8 @@ def test_all_trainers_take_the_steps_that_the_history_names(sections):
     assert not {"training_s", "start_loss"} & history[1].keys()
 
 
-def test_a_restarted_server_goes_on_with_its_measurements():
+def test_a_restarted_server_goes_on_with_its_measurements(monkeypatch):
+    monkeypatch.setattr("fog_learning.protocols.rounds.local_steps.MOST_STEPS", 100)
     world = Simulation(2, PRESETS["lte"], torch_backend)
     world.submit(JOB | {"train": {"rounds": 10}})
     world.inject(Schedule([Fault(2.0, "kill_worker", "cloud-1")]))

@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
-from numpy.lib.stride_tricks import sliding_window_view
 
 import foglearn
 from fog_common.errors import ConfigError
@@ -71,14 +70,18 @@ def pattern(slot):
     return np.random.default_rng(slot + 10).normal(size=120).astype(np.float32)
 
 
+UNIT_PATTERNS = [each / np.linalg.norm(each) for each in map(pattern, range(6))]
+
+
 def slots_in(content):
     """The slots whose pattern lies anywhere in these bytes, at any scale, as floats or as whole numbers."""
-    found, patterns = set(), np.stack([each / np.linalg.norm(each) for each in map(pattern, range(6))], axis=1)
+    found = set()
     for offset in range(4) if len(content) > 484 else ():
         for kind in ("<f4", "<i4"):
             with np.errstate(all="ignore"):
-                windows = sliding_window_view(np.frombuffer(content, kind, (len(content) - offset) // 4, offset).astype(float), 120)
-                found |= set(np.nonzero(np.abs(windows @ patterns) > 0.9 * np.linalg.norm(windows, axis=1, keepdims=True))[1].tolist())
+                values = np.frombuffer(content, kind, (len(content) - offset) // 4, offset).astype(float)
+                norms = np.sqrt(np.correlate(values**2, np.ones(120)))
+                found |= {slot for slot, unit in enumerate(UNIT_PATTERNS) if (np.abs(np.correlate(values, unit)) > 0.9 * norms).any()}
     return found
 
 

@@ -141,6 +141,7 @@ def test_arrays_of_any_kind_are_read_or_refused_in_a_sentence(x: str, x_shape: A
         torch.from_numpy(dataset.train_x)[[0]].to(torch.float32), torch.from_numpy(dataset.train_y)
 
 
+@pytest.fixture(scope="module")
 def bombs() -> dict[str, dict[str, bytes]]:
     """Small files of much content, all of it zeros."""
     header = idx(np.zeros((0, 9000, 9000)))[:4] + struct.pack(">3I", 6, 9000, 9000)
@@ -153,13 +154,14 @@ def bombs() -> dict[str, dict[str, bytes]]:
     with zipfile.ZipFile(lying, "w", zipfile.ZIP_DEFLATED) as archive:
         archive.writestr("y.npy", _npy((20,), bytes(160)))
         archive.writestr("x.npy", _npy((20, 10**12), bytes(160)))
+    large = image("png", (9000, 9000))
     return {
         "idx": {"train-images-idx3-ubyte.gz": gzip.compress(header + bytes(40_000_000)), **labels},
         "idx that goes on": {"train-images-idx3-ubyte.gz": gzip.compress(idx(np.zeros((6, 2, 3))) + bytes(40_000_000)), **labels},
         "npz": {"data.npz": array.getvalue()},
         "npz that lies": {"data.npz": lying.getvalue()},
-        "image": {"a/1.png": image("png", (9000, 9000))},
-        "second image": {"a/1.png": image("png"), "a/2.png": image("png", (9000, 9000))},
+        "image": {"a/1.png": large},
+        "second image": {"a/1.png": image("png"), "a/2.png": large},
     }
 
 
@@ -169,13 +171,13 @@ def _npy(shape: tuple[int, ...], content: bytes) -> bytes:
     return header.getvalue() + content
 
 
-@pytest.mark.parametrize(("kind", "files"), bombs().items())
-def test_nothing_is_unpacked_beyond_the_memory(kind: str, files: dict[str, bytes], monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize("kind", ["idx", "idx that goes on", "npz", "npz that lies", "image", "second image"])
+def test_nothing_is_unpacked_beyond_the_memory(kind: str, bombs: dict[str, dict[str, bytes]], monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(arrays, "memory_bytes", lambda: ROOM)
     tracemalloc.start()
     try:
         with pytest.raises(DataError, match=r"unpacks to .* GB, this machine has|declares shape .* but holds|has 9000 x 9000 pixels"):
-            read(files, Columns(image=ImageSection(broken="refuse")))
+            read(bombs[kind], Columns(image=ImageSection(broken="refuse")))
         assert tracemalloc.get_traced_memory()[1] < 2 * ROOM
     finally:
         tracemalloc.stop()
