@@ -174,12 +174,14 @@ class Outbound:
     def retry_refused(self, now: float) -> None:
         """Send refused letters again under a new table, with which receivers may know the sender.
 
-        Under the same table a letter would be refused again, once for every round trip until the coordinator sends the next one.
+        Under the same table a Send would be refused again, once for every round trip until the coordinator sends the next one. A Cast goes
+        again at once, as a Send: only that can tell a receiver to wait for a table that is on its way to it.
         """
         hosted = self._hosted
         for key, name, command, nodes in hosted.mail.take_refused():
             refusers = [peer for peer in hosted.table.peers.values() if peer.node in nodes and peer.live and _is_addressed(peer, command)]
-            if not hosted.tasks[name].peer.live or (refusers and not hosted.mail.predates_table(key)):  # wait for the next table
+            in_vain = refusers and isinstance(command, Send) and not hosted.mail.predates_table(key)
+            if in_vain or not hosted.tasks[name].peer.live:  # wait for the next table
                 for node in nodes:
                     hosted.mail.refused(key, node)
                 continue
