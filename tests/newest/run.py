@@ -61,11 +61,11 @@ def with_included(extras: Iterable[str], requirements: Mapping[str, list[str]]) 
 
 
 def parent_of(role: str, requirements: Mapping[str, list[str]]) -> str | None:
-    """Return the earlier role with the most extras, all of which this one includes. None for the first role."""
+    """Return the largest earlier role whose extras this one includes, if possible one with torch. None for the first role."""
     extras = {name: with_included(ROLES[name], requirements) for name in ROLES}
     earlier = list(ROLES)[: list(ROLES).index(role)]
     included = [name for name in earlier if extras[name] <= extras[role] and name not in FURTHER_LIBRARIES]
-    return max(included, key=lambda name: len(extras[name]), default=None)
+    return max(included, key=lambda name: ("torch" in extras[name], len(extras[name])), default=None)
 
 
 def main() -> None:
