@@ -44,18 +44,18 @@ class Reference(ExitStack):
         process.stdin.flush()
         return pickle.load(process.stdout)
 
-    def confirm(self, difference: str, recording: Path, case: str, compare: Callable[[Any], str], *, compressed: bool) -> str:
+    def confirm(self, difference: str, recording: Path, case: str, compare: Callable[[Any], str], spec: dict[str, Any]) -> str:
         """Return the job's difference from its recorded end, unless rounding explains it; '' if there is none.
 
-        compare: describes how the job differs from a result of `end_of`. compressed: the job often amplifies rounding, so that without the
-        history the test is skipped. For other jobs the difference then stands.
+        compare: describes how the job differs from a result of `end_of`. spec: the job file. Without the history, the test is
+        skipped for a job that is known to amplify rounding, and for any other the difference stands.
         """
         if not difference:
             return ""
         try:
             end = self.end_of(recording, case)
         except pytest.skip.Exception:
-            if compressed:
+            if _amplifies_rounding(spec):
                 raise
             return difference
         return difference if end is None else compare(end)
@@ -67,3 +67,8 @@ class Reference(ExitStack):
         subprocess.run(["tar", "-x", "--strip-components=1", "-C", self._folder], input=archive, check=True)
         command = [*prefix, sys.executable, str(Path(__file__).with_name("resume_with_release.py"))]
         return self.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+
+
+def _amplifies_rounding(spec: dict[str, Any]) -> bool:
+    """Compression and marl choose in every round, and the weights of fmtl move by more than the tolerance from one kernel to another."""
+    return bool(spec.get("compression")) or spec["method"]["name"] in ("marl", "fmtl")

@@ -97,7 +97,7 @@ def test_a_resumed_job_keeps_its_rounds_and_ends_as_recorded(name, way, referenc
             CHECKPOINTS / f"{name}.xz",
             way,
             lambda end: difference(outcome, convert(end, Outcome)),
-            compressed="compression" in recording.spec,
+            recording.spec,
         )
         assert not wrong, f"{name} ends otherwise than in the release that recorded it: {wrong}"
 
@@ -107,5 +107,7 @@ def test_the_reference_resumes_both_kinds_of_recordings_on_this_processor(refere
     recording = recorded("v3/fedavg-topk")
     end = convert(reference.end_of(CHECKPOINTS / "v3/fedavg-topk.xz", "open"), Outcome)
     assert not difference(resume(recording, recording.cases["open"]), end)
-    fleet = recordings.Recording(2, "fmtl", tmp_path)
-    assert not recordings.difference(reference.end_of(fleet.path, recordings.KILLED), fleet.models(fleet.job(recordings.ENDED)))
+    fleet = recordings.Recording(2, "compressed", tmp_path)
+    world = fleet.simulation()
+    world.run(fleet.killed, 600.0)
+    assert not recordings.difference({None: world.coordinator.results[fleet.killed]}, reference.end_of(fleet.path, fleet.killed))

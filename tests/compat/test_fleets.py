@@ -151,7 +151,7 @@ def assert_went_on(recording, reference, job, status, models):
     assert models and models.keys() == undisturbed.keys()
     if recording.name not in UNREPEATABLE:
         compare = partial(difference, models)
-        assert not reference.confirm(compare(undisturbed), recording.path, job.id, compare, compressed="compression" in job.spec)
+        assert not reference.confirm(compare(undisturbed), recording.path, job.id, compare, job.spec)
 
 
 def assert_same_figures(recording, status):
@@ -202,7 +202,7 @@ def test_the_job_goes_on_in_a_live_fleet(recording, reference):
     """A sealed fleet gets a new CA and new keys, and its serving job answers again. A loop completes its cycle."""
     sealed = recording.name == "sealed"
     with live_fleet(recording) as (fleet, client):
-        fleet.finished(client, recording.killed)
+        fleet.finished(client, recording.killed, 5 * PATIENCE_S)  # on a busy machine, four workers are slow to import transformers
         status = shown(whole_status(client, recording.killed))
         assert_same_figures(recording, shown(whole_status(client, ENDED)))
         assert status["sealed"] == sealed
