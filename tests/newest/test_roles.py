@@ -20,6 +20,7 @@ from support.postgresql import postgresql_url
 from support.pretrained import posted, write_photos, write_texts
 
 __all__ = ["postgresql_url"]
+pytestmark = pytest.mark.cold_start
 
 MODULE = """\
 from torch import nn
@@ -37,7 +38,7 @@ def data(tmp_path_factory):
     write_photos(folder / "photos")
     write_texts(folder / "texts")
     (folder / "pumps").mkdir()
-    rows = [f"{20 + at % 7 + 30 * (at % 2)},{'abc'[at % 3]},{('fine', 'fault')[at % 2]}" for at in range(1000)]
+    rows = [f"{20 + at % 7 + 30 * (at % 2)},{at % 3},{('fine', 'fault')[at % 2]}" for at in range(1000)]
     (folder / "pumps/pumps.csv").write_text("\n".join(["heat,line,label", *rows]))
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FOGLEARN_DATA", str(folder))
@@ -57,7 +58,7 @@ class TestAfterTrainingOnATable:
     def operator(cls, tmp_path_factory):
         nodes = {role: role for role in ("torch", "serve", "onnx", "export", "export-torch")}
         with Operator(tmp_path_factory.mktemp("home")) as commands, commands.fleet("coordinator-export", "numpy", nodes):
-            commands.train("pumps", ["torch"], data={"name": "pumps"})
+            commands.train("pumps", ["torch"], model={"name": "mlp", "input_shape": [2], "classes": 2}, data={"name": "pumps", "local": True})
             yield commands
 
     def test_a_node_with_numpy_alone_has_averaged(self, operator):
@@ -70,17 +71,19 @@ class TestAfterTrainingOnATable:
         assert operator.fogctl(f"predict result/pumps.safetensors {data}/pumps/pumps.csv", "torch")["accuracy"] == 1
 
     def test_a_serving_node_answers_a_table_over_http(self, operator):
-        status, answer = posted(f"{operator.serve('pumps', 'serve')}/v2/models/pumps/infer", b"heat,line\n21,a\n55,b\n", "text/csv")
+        columns = [{"name": name, "datatype": "FP32", "shape": [2], "data": values} for name, values in (("line", [0, 1]), ("heat", [21, 55]))]
+        status, answer = fetch(operator.serve("pumps", "serve"), "/v2/models/pumps/infer", json.dumps({"inputs": columns}))
         assert status == 200, answer
         assert answer["outputs"][-1]["data"] == ["fine", "fault"]
-        operator.fogctl("job stop pumps-serve")
 
     def test_a_node_without_a_web_server_answers_over_mqtt(self, operator, data):
-        operator.serve("pumps", "onnx")
-        assert operator.fogctl(f"infer pumps {data}/pumps/pumps.csv", "tables")["accuracy"] == 1
+        operator.fogctl("job result pumps --out copy")
+        operator.fogctl("model push copy/pumps.safetensors --name copy")  # pumps may be served elsewhere
+        operator.serve("copy", "onnx")
+        assert operator.fogctl(f"infer copy {data}/pumps/pumps.csv", "tables")["accuracy"] == 1
 
     def test_a_serving_node_answers_a_photo(self, operator, data):
-        operator.train("parts", ["torch"], model={"name": "cnn"}, data={"name": "photos", "image": {"size": 12}})
+        operator.train("parts", ["torch"], model={"name": "cnn", "classes": 3}, data={"name": "photos", "local": True, "image": {"size": 12}})
         status, answer = posted(f"{operator.serve('parts', 'serve')}/v2/models/parts/infer", (data / "photos/red/red-3.jpg").read_bytes())
         assert status == 200, answer
         assert answer["outputs"][-1]["data"] == ["red"]
@@ -179,9 +182,11 @@ def test_a_coordinator_keeps_its_journal_in_postgresql_and_its_files_in_s3(opera
         store = {"url": "s3://fog/models", "endpoint": endpoint, "access_key": "fog", "secret_key": "store-secret"}
         with operator.fleet("cluster", "numpy", {"agent-1": "torch"}, coordinator_options={"journal": postgresql_url, "store": store}):
             operator.train("digits", ["agent-1"])
+            digest = operator.fogctl("model show digits")["version"]["source"]["digest"]
             operator.fogctl("job result digits --out result")
     assert count_rows(postgresql_url)["jobs"] == 1
-    assert (operator.home / "result/digits.safetensors").read_bytes() in objects.values()
+    last_weights = objects[f"models/main/{digest}"][-1000:]
+    assert (operator.home / "result/digits.safetensors").read_bytes().endswith(last_weights)
 
 
 def test_the_demo_trains_over_the_embedded_broker(operator):

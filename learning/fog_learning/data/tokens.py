@@ -24,7 +24,7 @@ class TextTokenizer:
         except ImportError:
             raise DataError("text models need the package tokenizers; pip install 'foglearn[text]'") from None
         try:
-            tokenizer = tokenizers.Tokenizer.from_str(definition)
+            tokenizer: Any = tokenizers.Tokenizer.from_str(definition)
             if hasattr(tokenizer, "compile"):  # from tokenizers 1.0 on, only the compiled form encodes
                 tokenizer.padding = None
                 tokenizer.truncation = tokenizers.Truncation(max_tokens)
