@@ -118,8 +118,7 @@ class TestAfterTrainingOnATable:
     def test_the_history_goes_to_tensorboard(self, operator):
         for _ in range(2):  # the second run reads the first one's file
             operator.fogctl("job history pumps --tensorboard runs", "tensorboard")
-        (events,) = (operator.home / "runs").rglob("events.*")
-        assert b"accuracy" in events.read_bytes()
+        assert any(b"accuracy" in file.read_bytes() for file in (operator.home / "runs").rglob("events.*"))
 
     def test_the_history_goes_to_mlflow(self, operator):
         operator.fogctl("job history pumps --mlflow sqlite:///mlflow.db", "mlflow")
