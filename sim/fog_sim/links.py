@@ -85,7 +85,7 @@ class AirModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 class CellModel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """An LTE cell: nodes in a disc around the eNB, where the broker is. See `fogctl docs wireless` for the formula."""
 
-    radius_m: Annotated[float, Meta(gt=0, le=1e5)] = 500.0
+    radius_m: Annotated[float, Meta(gt=0, le=100_000)] = 500.0
     """The radius of the cell, in metres. The nodes start at uniformly random positions in it."""
     speed_m_s: Annotated[float, Meta(ge=0, le=1e3)] = 0.0
     """The speed of the nodes, in metres per second. Each moves straight to one random point after another, without pausing. With 0, they stand
