@@ -114,5 +114,5 @@ def _freeze_survivors() -> None:
 def pytest_collection_finish() -> None:
     """Modules and collected tests live to the end, so the garbage collector need not walk over them again and again."""
     gc.freeze()
-    gc.set_threshold(50_000)
+    gc.set_threshold(200_000)
     gc.enable()

@@ -20,7 +20,7 @@ from foglearn.following import whole_status
 from support.broker import needs
 
 PATIENCE_S = 60.0
-ASK_S = 0.05
+ASK_S = 0.15
 """Between two questions to the coordinator: without a pause, its answers take the processor from the job."""
 
 

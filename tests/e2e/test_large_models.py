@@ -18,11 +18,14 @@ import foglearn
 from fog_common import buffers
 from fog_sim.faults import Fault
 from foglearn.fleet.broker import find_mosquitto
+from foglearn.fleet.local_fleet import LocalFleet
 from foglearn.result import download_result, fetch
 from support.broker import needs
 
 SERVER, HOLDER, OTHER = "cloud-1", "agent-1", "agent-2"
 SIZE = 4 * 1600 * 1600
+AT_ONCE_S = 0.01
+"""Between two looks for a moment that passes quickly."""
 JOB = {
     "name": "large",
     "method": {"name": "fedavg", "local_steps": 2},
@@ -32,6 +35,13 @@ JOB = {
     "nodes": {"count": 2},
     "evaluation": {"where": "none"},
 }
+
+
+class TrueClocks(chaos.ChaosFleet):
+    """No test here shifts a clock, so its programs can start warm."""
+
+    def spawn(self, name, command, **options):
+        LocalFleet.spawn(self, name, command, **options)
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +56,7 @@ def running(tmp_path_factory):
     needs("mosquitto", find_mosquitto())
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(chaos, "DISK_BYTES", 45 * SIZE)  # each job of this module leaves its checkpoints
-        with chaos.ChaosFleet(tmp_path_factory.mktemp("large"), 2, backend="torch") as fleet, fleet.client(30.0) as client:
+        with TrueClocks(tmp_path_factory.mktemp("large"), 2, backend="torch") as fleet, fleet.client(30.0) as client:
             yield fleet, client
 
 
@@ -61,11 +71,11 @@ class Job:
     def status(self):
         return self.client.request("job.status", job=self.name)
 
-    def until(self, holds):
+    def until(self, holds, every_s=0.2):
         limit = time.monotonic() + 180
         while not holds():
             assert time.monotonic() < limit, self.status()["line"]
-            time.sleep(0.01)
+            time.sleep(every_s)
 
     def labels(self, node, task="server"):
         return sorted(int(path.stem) for path in self.fleet.saves_of(self.name, task)[node].glob("*") if path.suffix in (".save", ".replica"))
@@ -97,9 +107,9 @@ FAULTS = [
 @pytest.mark.parametrize(("kind", "node"), FAULTS)
 def test_a_fault_in_the_middle_of_a_model_changes_no_bit(running, digest, tmp_path, kind, node):
     job, fault = Job(running), Fault(0.0, kind, node)
-    job.until(lambda: any(job.labels(HOLDER)))
+    job.until(lambda: any(job.labels(HOLDER)), AT_ONCE_S)
     (receiver,) = job.fleet.workers_of(HOLDER if node == HOLDER else SERVER)
-    job.until(lambda: amid_a_model(receiver))
+    job.until(lambda: amid_a_model(receiver), AT_ONCE_S)
     assert not job.labels(OTHER, "trainer-1")
     job.fleet.strike(fault, job.client)
     if kind == "disk_full":
@@ -113,7 +123,7 @@ def test_a_fault_in_the_middle_of_a_model_changes_no_bit(running, digest, tmp_pa
 @pytest.mark.slow
 def test_a_coordinator_that_dies_in_the_middle_of_the_result_gets_it_again(running, digest, tmp_path):
     job = Job(running)
-    job.until(lambda: amid_a_model(job.fleet.processes["coordinator"].pid))
+    job.until(lambda: amid_a_model(job.fleet.processes["coordinator"].pid), AT_ONCE_S)
     job.fleet.kill("coordinator")
     job.fleet.start_coordinator()
     assert job.digest(tmp_path) == digest
@@ -135,7 +145,7 @@ def test_a_pause_writes_the_deferred_checkpoint(running, digest, tmp_path):
     job = Job(running, checkpoint={"every_s": 3600})
     for link in job.fleet.links.values():
         link.shape(0.0, 2.0 * SIZE)
-    job.until(lambda: any(task["round"] > 1 for task in job.status()["tasks"]))
+    job.until(lambda: any(task["round"] > 1 for task in job.status()["tasks"]), 0.05)
     assert job.labels(SERVER) == [0]
     job.client.request("job.pause", job=job.name)
     job.until(lambda: not job.fleet.workers_of(SERVER))

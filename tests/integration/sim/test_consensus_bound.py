@@ -25,7 +25,7 @@ def test_the_bounds_of_the_members_add_to_the_clusters_own_by_their_weights():
 
 @pytest.mark.parametrize(("turns", "uplink"), [(1, "sample"), (1, "diversity"), ("auto", "sample"), ("auto", "diversity"), (24, "sample")])
 def test_the_bound_is_above_the_true_error_of_two_layers(turns, uplink):
-    ratios = RingFleet(members=4, rounds=2).play(turns, "shards", uplink, seed=0).ratios
+    ratios = RingFleet(clusters=3, members=4, rounds=2).play(turns, "shards", uplink, seed=0).ratios
     assert all(1 <= ratio < 100 for ratio in ratios)
 
 

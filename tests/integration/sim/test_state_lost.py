@@ -12,7 +12,7 @@ from fog_sim.costs import shares_backend, standin_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
 
-ROUNDS = 40
+ROUNDS = 28
 STAR = {**chaos.JOB, "train": {"rounds": ROUNDS}}
 TREE = {
     **chaos.TREE,

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from importlib.metadata import version
 
 import pytest
 
 from fog_agent.app import main as agent
+from fog_common.program.version import VERSION
 from fog_coordinator.shell.app import main as coordinator
 from fogctl.app import main as fogctl
 from support.cli import completed, run
@@ -17,7 +17,7 @@ from support.cli import completed, run
 def test_each_program_tells_its_version(capsys: pytest.CaptureFixture[str], name: str, main: Callable[[list[str]], object]):
     with pytest.raises(SystemExit) as end:
         main(["--version"])
-    assert (end.value.code, capsys.readouterr().out) == (0, f"{name} {version('foglearn')}\n")
+    assert (end.value.code, capsys.readouterr().out) == (0, f"{name} {VERSION}\n")
 
 
 def test_commands_and_options_are_completed(capsys: pytest.CaptureFixture[str]):

@@ -60,7 +60,7 @@ def until(world: Simulation, good: Callable[[], bool], what: str, limit_s: float
     end = world.kernel.now + limit_s
     while not good():
         assert world.kernel.now < end, f"no {what} within {limit_s:g} s"
-        world.kernel.run(world.kernel.now + 0.05)
+        world.kernel.run(world.kernel.now + 0.1)
 
 
 def place_of(world: Simulation, name: str, task: str) -> str:

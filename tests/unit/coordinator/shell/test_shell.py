@@ -134,7 +134,7 @@ def test_a_wrong_command_line_is_one_line_and_exit_2(command: Callable[..., Done
 
 
 def test_a_fault_of_ours_is_one_line_without_debug(command: Callable[..., Done], monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
-    monkeypatch.setattr(app, "open_journal", lambda *_: {}["nothing"])
+    monkeypatch.setattr("fog_coordinator.shell.process.open_journal", lambda *_: {}["nothing"])
     done = command("check", "--state-dir", str(tmp_path))
     assert (done.exit_code, len(done.err.strip().splitlines())) == (1, 1)
     assert "KeyError" in done.err
