@@ -172,7 +172,7 @@ class Outbound:
             self.send(now, task, send)
 
     def retry_refused(self, now: float) -> None:
-        """Send refused letters again under a new table, with which receivers may know the sender.
+        """Send refused messages again under a new table, with which receivers may know the sender.
 
         Under the same table a Send would be refused again, once for every round trip until the coordinator sends the next one. A Cast goes
         again at once, as a Send: only that can tell a receiver to wait for a table that is on its way to it.

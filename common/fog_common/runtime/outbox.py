@@ -76,7 +76,7 @@ class Outbox:
         self._endpoint = endpoint
         self._codebook = codebook
         self._number = 0
-        self._last_of_older_tables = 0  # number of the last letter that left before the present table came
+        self._last_of_older_tables = 0  # number of the last message that left before the present table came
         self._sent: dict[Key, tuple[str, Send | Cast]] = {}  # -> (task, command)
         self._unacked: dict[Key, set[str]] = {}  # letter of a cast -> nodes that have not acknowledged it
         self._latest: dict[tuple[str, str, str], Key] = {}  # (task, kind of message, receiver or role) of commands with `latest`
@@ -260,11 +260,11 @@ class Outbox:
         return False
 
     def begin_table(self) -> None:
-        """Note that letters leave under a new table from now on."""
+        """Record that messages leave under a new table from now on."""
         self._last_of_older_tables = self._number
 
     def predates_table(self, key: Key) -> bool:
-        """Whether the letter first left under an older table than the present one."""
+        """Whether the message first left under an older table than the present one."""
         return key[1] <= self._last_of_older_tables
 
     def take_refused(self) -> Iterator[tuple[Key, str, Send | Cast, list[str]]]:
