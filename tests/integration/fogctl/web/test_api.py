@@ -167,7 +167,8 @@ def test_generated_requests_get_a_documented_answer_or_a_4xx(seed):
             if path.endswith("job.download") and query.get("job") == "a":
                 continue  # stand-in weights are no safetensors
             status, answer = api.send(method, f"{path}?{urlencode(query, errors='surrogatepass')}", body)
-            assert 400 <= status < 500 or (status == 200 and not malformed), f"{answer} for {method} {path} {query!r:.300} {body!r:.300}"
+            answers = (200, 504) if path.endswith("infer") else (200,)  # earlier requests may have left its node without the model
+            assert 400 <= status < 500 or (status in answers and not malformed), f"{answer} for {method} {path} {query!r:.300} {body!r:.300}"
             validator(operation["responses"]["200"] if status == 200 else COMPONENTS["responses"]["Error"]).validate(answer)
             statuses[status] += 1
         assert api.world.coordinator.core.validate_state() == []
