@@ -28,6 +28,7 @@ TESTS: Final = (
     "tests/unit/fogctl/test_help.py",
     "tests/unit/learning/data/table_reader",
     "tests/unit/learning/data/test_tokens.py",
+    "tests/integration/common/test_threads.py",
     "tests/integration/fogctl/web/test_access.py",
 )
 _REQUIREMENT: Final = re.compile(r"(?P<name>[\w.-]+)>=(?P<floor>[\d.]+)(,<[\d.]+)?(?P<marker>;.*)?")
