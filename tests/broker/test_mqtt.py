@@ -135,6 +135,31 @@ def test_a_start_without_a_broker_connects_when_there_is_one(connect: Any, tmp_p
         ada.close()
 
 
+def test_a_longer_keepalive_reconnects_without_a_will_and_counts_as_no_outage(broker: Broker, connect: Any) -> None:
+    _, watching = connect(broker, "watcher", "will")
+    watching.next(Connected)
+    ada, inbox = connect(broker, "ada", will=Will(topic="will", payload=b"gone", retain=False))
+    inbox.next(Connected)
+    before = ada.stats.sent_bytes
+    ada.set_keepalive(50)
+    assert "keepalive of 50 s" in inbox.next(Disconnected).why
+    inbox.next(Connected)
+    ada.publish("will", b"end", 1)
+    assert watching.until(b"end") == []
+    assert ada.stats.reconnections == 0
+    assert ada.stats.sent_bytes > before > 0
+
+
+def test_a_capped_bus_delivers_everything_in_order(broker: Broker, connect: Any) -> None:
+    ada, inbox = connect(broker, "ada", "a")
+    ada.cap(2_000_000)
+    inbox.next(Connected)
+    payloads = [bytes([number]) * 100_000 for number in range(12)]
+    for payload in (*payloads, b"end"):
+        ada.publish("a", payload)
+    assert inbox.until(b"end") == payloads
+
+
 def test_a_frozen_broker_blocks_nobody_and_is_found_out(broker: Broker, connect: Any) -> None:
     ada, inbox = connect(broker, "ada", "a", config={"keepalive_s": 1}, max_bytes=8 * len(CHUNK))
     inbox.next(Connected)
@@ -143,7 +168,7 @@ def test_a_frozen_broker_blocks_nobody_and_is_found_out(broker: Broker, connect:
         ada.publish("a", CHUNK)
     assert ada.queued_bytes <= 8 * len(CHUNK)
     assert ada.dropped > 0
-    assert "Keep alive timeout" in inbox.next(Disconnected).why
+    assert "no answer for" in inbox.next(Disconnected).why
     broker_signal(broker, signal.SIGCONT)
     inbox.next(Connected)
     ada.publish("a", b"end", 1)

@@ -16,7 +16,7 @@ from foglearn.fleet.broker import Broker
 from support.broker import Inbox
 from support.renaming import reimported
 
-PRIVATE = [("_sock_recv",), ("_sock_send",), ("_loop_rc_handle",), ("_last_bytes_received", "_last_msg_in")]
+PRIVATE = [("_sock_recv",), ("_sock_send",), ("_loop_rc_handle",), ("_send_pingreq",)]
 
 
 @pytest.fixture

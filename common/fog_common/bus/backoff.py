@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Literal
 
-Ending = Literal["unreachable", "refused", "lost", "taken_over"]
-"""unreachable: no connection. refused: no CONNACK, or one with an error. lost: broker or network failed, or somebody ended the connection.
+Ending = Literal["no_link", "unreachable", "refused", "lost", "taken_over"]
+"""no_link: nothing answered. unreachable: the broker's machine answered, but no broker listens there.
+refused: no CONNACK, or one with an error. lost: broker or network failed, or somebody ended the connection.
 taken_over: a newer connection of the same user has the seat (fog_common.bus.line), which nobody else can claim."""
 
 
@@ -22,15 +23,23 @@ class Backoff:
     """Of two machines with one name the newer stays: the older tries again after half to all of this, doubled at each attempt."""
     yield_cap_s: float = 600.0
     """Upper bound of the doubling; a connection that lasted at least this long resets the doubling."""
+    no_link_s: float = 2.0
+    """Upper bound of a wait while nothing answers. Such attempts load no broker, so they come often enough to notice the link's return at once."""
     uniform: Callable[[float, float], float] = field(default_factory=lambda: Random().uniform)
     _away_s: float = 0.0
     """Seconds waited so far, less the seconds for which connections stood."""
     _yields: int = 0
+    _unanswered: int = 0
 
     def wait_s(self, ending: Ending, stood_s: float) -> float:
         """Seconds until the next attempt, after a connection that lasted `stood_s` seconds; 0: it never stood."""
         if stood_s >= self.yield_cap_s:
             self._yields = 0
+        self._unanswered = self._unanswered + 1 if ending == "no_link" else 0
+        if ending == "no_link":
+            # If it is the broker's machine that is down, the attempts are billed. So after some minutes they slowly become rarer.
+            longest = min(self.cap_s, self.no_link_s * max(1.0, self._unanswered / 100))
+            return self.uniform(longest / 2, longest)
         if ending == "taken_over":
             longest = min(self.yield_cap_s, self.yield_s * 2.0 ** min(self._yields, 20))
             self._yields += 1

@@ -49,6 +49,22 @@ class Received:
 BusEvent = Connected | Denied | Disconnected | Received
 
 
+class LinkStats(Struct, frozen=True):
+    """What a bus has measured of its link to the broker, over all its connections. None: not measured so far."""
+
+    sent_bytes: int = 0
+    """IP bytes, with headers, TLS, acknowledgements and retransmissions. Failed handshakes are missing, and only Linux counts."""
+    received_bytes: int = 0
+    up_bytes_per_s: float | None = None
+    down_bytes_per_s: float | None = None
+    rtt_s: float | None = None
+    """The shortest recent round trip to the broker."""
+    reconnections: int = 0
+    outage_s: float = 0.0
+    """Length of the last outage that has ended."""
+    outage_reason: str = ""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Will:
     """A message that the broker publishes when the connection ends without a DISCONNECT."""
@@ -61,6 +77,15 @@ class Will:
 
 class Bus(Protocol):
     """One connection, which reconnects by itself for ever, after a random wait. `on_event` runs on the bus's thread and must not wait long."""
+
+    @property
+    def stats(self) -> LinkStats:
+        """What is known of the link, at most about a second old."""
+        ...
+
+    def set_keepalive(self, seconds: int) -> None:
+        """Use this in place of `broker.keepalive_s`. For a longer one the bus may reconnect, which is no outage and publishes no will."""
+        ...
 
     def start(self) -> None: ...
 
@@ -113,7 +138,8 @@ class BrokerConfig(Struct, frozen=True, forbid_unknown_fields=True):
     tls: bool = False
     """Turn TLS on without `tls_ca`, and trust the system's CAs. Use this for a hosted broker."""
     keepalive_s: int = 15
-    """The MQTT keep-alive interval in seconds. An MQTT 5 broker may announce another one, which is then used."""
+    """The MQTT keep-alive interval in seconds. An MQTT 5 broker may announce another one, which is then used. A silent connection pings at least
+    every 50 s whatever this is, so that a NAT does not forget it."""
     max_payload_bytes: int = 0
     """The largest message to send, for brokers that do not announce their limit, such as AWS IoT Core with 128 KB. `0` uses the limit that the
     broker announces."""

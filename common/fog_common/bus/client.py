@@ -25,8 +25,6 @@ from fog_common.errors import WireError
 
 log = logging.getLogger(__name__)
 
-UNSENT_BYTES: Final = 256 * 1024
-"""Bytes that the kernel may hold unsent (TCP_NOTSENT_LOWAT), so that a ping never waits long behind bulk."""
 READ_BYTES: Final = 64 * 1024
 """Bytes that one read takes beyond the end of the begun packet."""
 LONGEST_READ: Final = 1 << 20
@@ -44,6 +42,8 @@ class PlainClient(paho.Client):
     hung_up = False
     """The broker closed the connection; paho reports only that it is lost."""
     fault: OSError | WireError | None = None
+    read_bytes = 0
+    """Bytes read so far; 0 if paho reads."""
 
     @property
     def amid_packet(self) -> bool:
@@ -54,7 +54,7 @@ class PlainClient(paho.Client):
         poll.register(sock, select.POLLIN)
         return (isinstance(sock, ssl.SSLSocket) and sock.pending() > 0) or bool(poll.poll(0))
 
-    def read(self, on_received: Callable[[Received], None]) -> bool:
+    def read(self, on_received: Callable[[Received], None], max_bytes: int = LONGEST_READ) -> bool:
         """Read from the socket; all messages go to `on_message`. True if more bytes may wait."""
         if self.loop_read() == MQTTErrorCode.MQTT_ERR_CONN_LOST:
             self.hung_up = True
@@ -74,7 +74,8 @@ class PlainClient(paho.Client):
 
 
 class PahoClient(PlainClient):
-    """paho keeps the session; messages with QoS 0 pass it by (fog_common.bus.packets). Call `read` instead of `loop_read`."""
+    """paho keeps the session; messages with QoS 0 pass it by (fog_common.bus.packets). Call `read` instead of `loop_read`, and `ping` instead of
+    `loop_misc`."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -89,9 +90,12 @@ class PahoClient(PlainClient):
     def amid_packet(self) -> bool:
         return self._reader.missing > 0
 
-    def read(self, on_received: Callable[[Received], None]) -> bool:
+    def ping(self) -> None:
+        self._send_pingreq()
+
+    def read(self, on_received: Callable[[Received], None], max_bytes: int = LONGEST_READ) -> bool:
         """Read from the socket once, and handle the complete packets. True if more bytes may wait."""
-        wanted = min(self._reader.missing + READ_BYTES, LONGEST_READ)
+        wanted = min(self._reader.missing + READ_BYTES, max_bytes)
         try:
             data = _records(sock, wanted) if isinstance(sock := self.socket(), ssl.SSLSocket) else super()._sock_recv(wanted)
             packets = self._reader.feed(data)
@@ -103,7 +107,7 @@ class PahoClient(PlainClient):
         if not data:
             self.hung_up = True
             self._lose(None)
-        self._last_bytes_received = self._last_msg_in = time.monotonic()  # for the keepalive, as paho 2.2 and 2.1 name it
+        self.read_bytes += len(data)
         for packet in packets:
             if isinstance(packet, Received):
                 on_received(packet)
@@ -189,9 +193,11 @@ class PahoClient(PlainClient):
 def client_class() -> type[PlainClient]:
     """Return `PahoClient`, or `PlainClient` with a warning if the installed paho lacks a private name that the former needs."""
     probe = paho.Client(CallbackAPIVersion.VERSION2)
-    keepalive = "_last_msg_in" if hasattr(probe, "_last_msg_in") else "_last_bytes_received"
-    if missing := [name for name in ("_sock_recv", "_sock_send", "_loop_rc_handle", keepalive) if not hasattr(probe, name)]:
-        log.warning("this paho-mqtt has no %s, so large messages cost more CPU; install the version in foglearn's constraints.txt", missing[0])
+    if missing := [name for name in ("_sock_recv", "_sock_send", "_loop_rc_handle", "_send_pingreq") if not hasattr(probe, name)]:
+        log.warning(
+            "this paho-mqtt has no %s, so large messages cost more CPU and thin links fail; install the version in foglearn's constraints.txt",
+            missing[0],
+        )
         return PlainClient
     return PahoClient
 
@@ -221,10 +227,15 @@ def opened(client: paho.Client, userdata: Any, sock: Any) -> None:
     """on_socket_open: small messages leave at once."""
     try:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        if _TCP_NOTSENT_LOWAT is not None:
-            sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UNSENT_BYTES)
     except OSError as error:
         log.debug("socket option not set: %s", error)
+
+
+def limit_unsent(sock: Any, size_bytes: int) -> None:
+    """Let the kernel hold at most so many bytes that it cannot send yet."""
+    if _TCP_NOTSENT_LOWAT is not None:
+        with contextlib.suppress(OSError):
+            sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size_bytes)
 
 
 def drained_close(client: paho.Client, userdata: Any, sock: Any) -> None:

@@ -6,6 +6,7 @@ later messages, and this side keeps one read.
 
 from __future__ import annotations
 
+import errno
 import logging
 import secrets
 import select
@@ -25,10 +26,12 @@ from paho.mqtt.reasoncodes import ReasonCode
 from fog_common.bus.access import MQTT_MAX_PAYLOAD, password, payload_limit
 from fog_common.bus.backoff import Ending
 from fog_common.bus.base import BrokerConfig, Connected, Denied, Received, Will
-from fog_common.bus.client import PlainClient, client_class, drained_close, opened
+from fog_common.bus.client import LONGEST_READ, PahoClient, PlainClient, client_class, drained_close, limit_unsent, opened
+from fog_common.bus.keepalive import MAX_IDLE_S, Keepalive, NatTimeout
 from fog_common.bus.line import BusLine, SoleSeat
 from fog_common.bus.sendqueue import Queued
 from fog_common.bus.subscriptions import Subscriptions
+from fog_common.bus.tcp_info import TcpInfo, tcp_info
 from fog_common.bus.tls import check_plain_text, refusal, says_revoked, speaks_tls, tls_context
 from fog_common.errors import ConfigError
 
@@ -39,12 +42,17 @@ MAX_INCOMING: Final = 8 * 1024 * 1024
 WINDOW: Final = 32
 """QoS 1 messages that may be unacknowledged; fewer if the broker's limit is lower."""
 FILTERS_PER_PACKET: Final = 8
-AHEAD_BYTES: Final = 512 * 1024
-"""Bytes given to paho at a time. The rest stays in our queue, so that a ping never waits long behind bulk."""
+AHEAD_S: Final = 0.5
+"""What the link sends in this time is given to paho at once, and half as much may wait in the kernel. The rest stays in our queue, where control
+messages overtake it."""
+MIN_AHEAD_BYTES: Final = 32 * 1024
+MAX_AHEAD_BYTES: Final = 512 * 1024
 READ_BATCH: Final = 8
 """Reads between two looks at the messages that wait to be sent."""
 TICK_MS: Final = 1000
 """Longest wait between two checks of the keepalive."""
+CHECK_S: Final = 0.25
+"""Shortest time between them."""
 CONNECT_S: Final = 10.0  # timeout of TCP, TLS and CONNACK, each
 CLOSE_S: Final = 2.0
 """Time that close() gives the queue to drain."""
@@ -65,6 +73,8 @@ class ConnectionEnd(NamedTuple):
     """See Disconnected.revoked."""
     login: bool = False
     """The user was refused, as it will be by the other nodes of a cluster; RabbitMQ takes 3 s for each refusal."""
+    planned: bool = False
+    """This side has disconnected in order to connect anew at once."""
 
 
 @dataclass(slots=True)
@@ -80,8 +90,12 @@ class ConnectionOptions:
     """Pause after a read that needs no answer, so that a stream of small messages is read in batches. A message to send ends it."""
     client_id: str = field(init=False)
     password: str | None = field(init=False)
+    keepalive_s: int = field(init=False)
+    """At first that of `config`."""
+    nat: NatTimeout = field(default_factory=NatTimeout)
 
     def __post_init__(self) -> None:
+        self.keepalive_s = self.config.keepalive_s
         self.renew_id()
         check_plain_text(self.config)
         self.password = password(self.config)
@@ -114,8 +128,10 @@ class MqttConnection:
         version: MQTTProtocolVersion,
         endpoint: BrokerConfig | None = None,
         reach_s: float | None = None,
+        idle_before_s: float = 0.0,
     ) -> None:
-        """endpoint: one of a cluster. reach_s: a shorter timeout of TCP."""
+        """endpoint: one of a cluster. reach_s: a shorter timeout of TCP. idle_before_s: that of the connection that has just failed."""
+        self._idle_before_s = idle_before_s
         self._config, self._reach_s = endpoint or options.config, reach_s
         self._options, self._line, self._leave, self.version = options, line, leave, version
         self.answered_connect = False
@@ -128,6 +144,11 @@ class MqttConnection:
         self._unacknowledged: deque[tuple[paho.MQTTMessageInfo, Queued]] = deque()
         self._close_by = 0.0
         self._where = self._config.where
+        self._asked_keepalive_s = options.keepalive_s
+        self._broker_keepalive_s: int | None = None
+        """Set if the broker has announced one."""
+        self.keepalive = Keepalive(time.monotonic(), MAX_IDLE_S, CONNECT_S)
+        self._ahead_bytes = MAX_AHEAD_BYTES
         self._client = self._make()
         self._turn = threading.Lock()
         """The bus's thread holds it except while it polls."""
@@ -141,7 +162,7 @@ class MqttConnection:
             client = self._client
             if not self.up_at or client.socket() is None or client.want_write():
                 return False
-            return not (self._feed() or client.want_write() or client.socket() is None)
+            return not (self._feed() or client.want_write() or client.socket() is None or self._line.up_throttle.bytes_per_s)
         finally:
             self._turn.release()
 
@@ -174,6 +195,7 @@ class MqttConnection:
         client.on_publish = self._on_publish
         client.on_subscribe = self._on_subscribe
         client.on_socket_open = opened
+        client.on_socket_close = self._on_socket_close
         client.on_socket_register_write = lambda *_: None  # otherwise publish() writes at once, within paho's own calls
         return client
 
@@ -187,7 +209,7 @@ class MqttConnection:
         try:
             if (context := tls_context(config)) is not None:
                 client.tls_set_context(context)
-            client.connect_async(config.host, config.port, config.keepalive_s, clean_start=True, properties=properties)
+            client.connect_async(config.host, config.port, self._asked_keepalive_s, clean_start=True, properties=properties)
             client.reconnect()
         except ConfigError as error:
             return ConnectionEnd("refused", str(error), credentials=True)
@@ -197,16 +219,20 @@ class MqttConnection:
             if config.has_tls and isinstance(error, ssl.SSLError | ConnectionResetError):
                 why = getattr(error, "reason", None) or error.strerror
                 return ConnectionEnd("refused", f"{self._where} ends the TLS handshake ({why}); is broker.port that of a listener with TLS?")
-            return ConnectionEnd("unreachable", f"cannot reach {self._where}: {getattr(error, 'strerror', None) or error}")
+            no_link = isinstance(error, OSError) and error.errno not in (errno.ECONNREFUSED, errno.ECONNRESET)
+            return ConnectionEnd("no_link" if no_link else "unreachable", f"cannot reach {self._where}: {getattr(error, 'strerror', None) or error}")
         try:
+            limit_unsent(client.socket(), self._ahead_bytes // 2)
             return self._loop(time.monotonic() + CONNECT_S)
         finally:
             if (sock := client.socket()) is not None:
+                self._measure(time.monotonic(), sock)
                 sock.close()
+            self._line.meter.closed()
 
     def _loop(self, connack_by: float) -> ConnectionEnd | None:
         bell, client = self._line.bell, self._client
-        poll, polled, misc_at = select.poll(), -1, 0.0
+        poll, polled, check_at = select.poll(), -1, 0.0
         poll.register(bell, select.POLLIN)
         while True:
             now = time.monotonic()
@@ -216,12 +242,12 @@ class MqttConnection:
                 self._renew()
             if self._deaf and now >= self.up_at + DEAF_S:
                 self._ended(ConnectionEnd("lost", f"{self._where} refuses {self._config.login} every subscription"))
+            if now >= check_at:
+                self._check(now)
+                check_at = now + CHECK_S
             if client.want_write():
                 client.loop_write()
             more = self.up_at > 0 and not client.want_write() and self._feed()
-            if now >= misc_at:
-                client.loop_misc()
-                misc_at = now + 0.25
             sock = client.socket()
             if sock is None or self._end is not None:
                 return self._end or self._lost()
@@ -231,12 +257,16 @@ class MqttConnection:
             if polled != sock.fileno():
                 polled = sock.fileno()
                 poll.register(polled, select.POLLIN)
-            poll.modify(polled, select.POLLIN | select.POLLOUT if waiting else select.POLLIN)
-            buffered = isinstance(sock, ssl.SSLSocket) and sock.pending() > 0
-            gathers = client.gather()
+            read_pause_s, write_pause_s = self._line.down_throttle.wait_s(now), self._line.up_throttle.wait_s(now)
+            poll.modify(polled, (0 if read_pause_s else select.POLLIN) | (select.POLLOUT if waiting else 0))
+            buffered = not read_pause_s and isinstance(sock, ssl.SSLSocket) and sock.pending() > 0
+            gathers = not read_pause_s and client.gather()
+            timeout_ms: float = 0 if buffered or more else TICK_MS if self.up_at else TICK_MS // 10
+            if read_pause_s or write_pause_s:
+                timeout_ms = min(timeout_ms, *(1000 * pause_s for pause_s in (read_pause_s, write_pause_s) if pause_s))
             self._turn.release()
             try:
-                ready = dict(poll.poll(0 if buffered or more else TICK_MS if self.up_at else TICK_MS // 10))
+                ready = dict(poll.poll(timeout_ms))
             finally:
                 self._turn.acquire()
             if client.socket() is None:
@@ -248,13 +278,61 @@ class MqttConnection:
                 if self._options.gather_s and self.up_at and not (client.want_write() or client.amid_packet or self._line.queued_bytes):
                     bell.wait(self._options.gather_s)
 
+    def _check(self, now: float) -> None:
+        """Measure the link, fit the buffers to its rate, and ping or give up if that is due."""
+        client, options = self._client, self._options
+        if (sock := client.socket()) is None:
+            return
+        info = self._measure(now, sock)
+        if (bytes_per_s := self._line.meter.stats.up_bytes_per_s) is not None:
+            ahead_bytes = min(MAX_AHEAD_BYTES, max(MIN_AHEAD_BYTES, int(bytes_per_s * AHEAD_S)))
+            if ahead_bytes != self._ahead_bytes:
+                self._ahead_bytes = ahead_bytes
+                limit_unsent(sock, ahead_bytes // 2)
+        if not isinstance(client, PahoClient):
+            client.loop_misc()
+            return
+        if not self.answered_connect:
+            return
+        if options.keepalive_s > self._asked_keepalive_s and self._broker_keepalive_s is None and self._drained():
+            # The broker would end a connection that is silent for longer than it was told.
+            self._ended(ConnectionEnd("lost", f"connecting anew with a keepalive of {options.keepalive_s} s", planned=True))
+            self._disconnect()
+            return
+        self.keepalive.interval_s = min(self._keepalive_s or MAX_IDLE_S, options.nat.max_idle_s(now))
+        verdict = self.keepalive.check(now, info, client.amid_packet)
+        if verdict == "ping":
+            client.ping()
+        elif verdict == "dead":
+            self._ended(ConnectionEnd("lost", f"connection to {self._where} lost: no answer for {now - self.keepalive.alive_at:.0f} s"))
+
+    @property
+    def _keepalive_s(self) -> int:
+        return min(self._asked_keepalive_s, self._options.keepalive_s) if self._broker_keepalive_s is None else self._broker_keepalive_s
+
+    def _measure(self, now: float, sock: Any) -> TcpInfo | None:
+        line, client = self._line, self._client
+        if (info := tcp_info(sock)) is not None:
+            receiving = isinstance(client, PahoClient) and client.amid_packet and line.down_throttle.bytes_per_s is None
+            line.meter.sample(now, info, receiving)
+        return info
+
     def _read(self) -> None:
+        client, throttle = self._client, self._line.down_throttle
+        bytes_per_s, before = throttle.bytes_per_s, client.read_bytes
         try:
-            for _ in range(READ_BATCH):
-                if not self._client.read(self._on_received):
-                    break
+            if bytes_per_s:
+                client.read(self._on_received, min(LONGEST_READ, max(1024, int(bytes_per_s * CHECK_S))))
+            else:
+                for _ in range(READ_BATCH):
+                    if not client.read(self._on_received):
+                        break
         finally:
             self._line.end_read()
+        if client.read_bytes > before:
+            now = time.monotonic()
+            self.keepalive.received(now)
+            throttle.spend(now, client.read_bytes - before)
         while self._unacknowledged and self._unacknowledged[0][0].rc == 0 and self._unacknowledged[0][0].is_published():
             _, letter = self._unacknowledged.popleft()
             self._line.acknowledged(letter)
@@ -295,6 +373,8 @@ class MqttConnection:
         if subscriptions.settled and not self.up_at:
             line.opened()
             self.up_at = time.monotonic()
+            self._measure(self.up_at, client.socket())
+            line.meter.connected(self.up_at)
             if (seat := self._options.seat) is not None:
                 line.publish(seat.topic, seat.claim, 1, False)
             refused = tuple(name for name in subscriptions.refused if seat is None or name != seat.topic)
@@ -303,14 +383,16 @@ class MqttConnection:
             line.emit(Connected(0 if line.max_payload == MQTT_MAX_PAYLOAD else line.max_payload, refused, barred))
 
     def _feed(self) -> bool:
-        """Hand messages to paho, up to AHEAD_BYTES, and write them. True if more could be sent at once."""
+        """Hand messages to paho, as many as AHEAD_S and the cap allow, and write them. True if more could be sent at once."""
         line, client, ahead = self._line, self._client, 0
-        while ahead < AHEAD_BYTES and (letter := line.take(self._window - len(self._unacknowledged))) is not None:
+        throttle, now = line.up_throttle, time.monotonic()
+        while ahead < self._ahead_bytes and (letter := line.take(self._window - len(self._unacknowledged), not throttle.wait_s(now))) is not None:
             if len(letter.payload) > line.max_payload:  # queued before the broker announced its limit
                 line.forget(letter, f"over the broker's limit of {line.max_payload} B")
                 continue
             ahead += len(letter.payload) + 64
             if not letter.qos:
+                throttle.spend(now, len(letter.topic) + len(letter.payload))
                 client.publish_once(letter.topic, letter.payload, letter.retain)
                 continue
             info = client.publish(letter.topic, letter.payload, letter.qos, letter.retain)
@@ -318,27 +400,35 @@ class MqttConnection:
                 info = client.publish(letter.topic, letter.payload, letter.qos, letter.retain)
             self._unacknowledged.append((info, letter))
         if ahead:
+            self.keepalive.sent(now)
             client.loop_write()
-        return not client.want_write() and line.more(self._window - len(self._unacknowledged))
+        return not client.want_write() and line.more(self._window - len(self._unacknowledged), not throttle.wait_s(now))
 
     def _closed(self, now: float) -> bool:
         """Drain the queue, publish the farewell, disconnect. True when that is done, or its time is up."""
-        line, client, farewell = self._line, self._client, self._leave.farewell
+        line, farewell = self._line, self._leave.farewell
         if self._leave.abandoned:
             return True
         if not self._close_by:
             self._close_by = now + CLOSE_S
             if farewell is not None and self.up_at:
                 line.publish(farewell.topic, farewell.payload, farewell.qos, farewell.retain)
-        drained = not line.more(1) and not self._unacknowledged and not client.want_write()
-        if not self.up_at or drained:
-            sock = client.socket()
-            client.on_socket_close = drained_close
-            if self.answered_connect and sock is not None:
-                client.disconnect()
-                client.loop_write()
+        if not self.up_at or self._drained():
+            self._disconnect()
             return True
         return now >= self._close_by  # if the farewell does not arrive, the broker publishes the will
+
+    def _drained(self) -> bool:
+        return not self._line.more(1) and not self._unacknowledged and not self._client.want_write()
+
+    def _disconnect(self) -> None:
+        """Say DISCONNECT, so that the broker publishes no will."""
+        client = self._client
+        client.on_socket_close = drained_close
+        if self.answered_connect and (sock := client.socket()) is not None:
+            self._measure(time.monotonic(), sock)
+            client.disconnect()
+            client.loop_write()
 
     # -- paho's callbacks: none may raise --------------------------------------------------
 
@@ -355,10 +445,16 @@ class MqttConnection:
         self.answered_connect = True
         if options.seat is not None:
             options.seat.opened()
-        self._client.adopt_keepalive(getattr(properties, "ServerKeepAlive", self._config.keepalive_s))
+        options.nat.reconnected_at_once(time.monotonic(), self._idle_before_s)
+        self._broker_keepalive_s = getattr(properties, "ServerKeepAlive", None)
+        self._client.adopt_keepalive(self._keepalive_s)
+        self.keepalive = Keepalive(time.monotonic(), self._keepalive_s or MAX_IDLE_S, self._keepalive_s or MAX_IDLE_S)
         self._window = max(1, min(WINDOW, getattr(properties, "ReceiveMaximum", WINDOW)))
         line.max_payload = payload_limit(self._config, getattr(properties, "MaximumPacketSize", None))
         line.renew()
+
+    def _on_socket_close(self, client: paho.Client, userdata: Any, sock: Any) -> None:
+        self._measure(time.monotonic(), sock)
 
     def _on_subscribe(self, client: paho.Client, userdata: Any, mid: int, reasons: list[ReasonCode], properties: Any) -> None:
         refusals = [str(reason) == "Not authorized" if reason.is_failure else None for reason in reasons]

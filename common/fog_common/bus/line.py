@@ -12,8 +12,10 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from fog_common.bus.base import BusEvent, OnEvent
+from fog_common.bus.meter import LinkMeter
 from fog_common.bus.sendqueue import Queued, SendQueue
 from fog_common.bus.subscriptions import Change
+from fog_common.bus.throttle import Throttle
 from fog_common.errors import TooLarge
 
 
@@ -94,6 +96,8 @@ class BusLine:
         self.bell = Bell()
         self.max_payload = max_payload
         self.handler_errors = 0
+        self.meter = LinkMeter()
+        self.up_throttle, self.down_throttle = Throttle(), Throttle()
 
     # -- callers ---------------------------------------------------------------------------
 
@@ -153,18 +157,18 @@ class BusLine:
                 batch.append(self._changes.popleft())
         return batch
 
-    def take(self, window: int) -> Queued | None:
+    def take(self, window: int, bulk: bool = True) -> Queued | None:
         """The next message to send. None while a change waits, so that a subscription precedes messages published after it."""
         with self._lock:
-            letter = None if self._changes else self._queue.take(window)
+            letter = None if self._changes else self._queue.take(window, bulk)
             if letter is not None and letter.qos:
                 self._handed_bytes += len(letter.payload)
             return letter
 
-    def more(self, window: int) -> bool:
+    def more(self, window: int, bulk: bool = True) -> bool:
         """Whether a change or a message could be sent at once."""
         with self._lock:
-            return bool(self._changes) or self._queue.ready(window)
+            return bool(self._changes) or self._queue.ready(window, bulk)
 
     def acknowledged(self, letter: Queued) -> None:
         self._handed_bytes -= len(letter.payload)

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from fog_common.bus.base import BusEvent, Connected, Disconnected, OnEvent, Received, Will
+from fog_common.bus.base import BusEvent, Connected, Disconnected, LinkStats, OnEvent, Received, Will
 from fog_common.bus.sendqueue import MAX_BYTES, MAX_CONTROL, Queued, SendQueue
 from fog_common.errors import TooLarge
 
@@ -177,6 +177,13 @@ class MemoryBus:
         if self._state == "new":
             self._state = "started"
             self._broker.connect(self)
+
+    @property
+    def stats(self) -> LinkStats:
+        return LinkStats()
+
+    def set_keepalive(self, seconds: int) -> None:
+        """There is no link to keep alive."""
 
     def subscribe(self, *filters: str, qos: int = 0) -> None:
         for one in filters:

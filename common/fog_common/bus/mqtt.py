@@ -18,7 +18,7 @@ from typing import Final
 
 from fog_common.bus.access import payload_limit
 from fog_common.bus.backoff import Backoff
-from fog_common.bus.base import BrokerConfig, Disconnected, OnEvent, Will
+from fog_common.bus.base import BrokerConfig, Disconnected, LinkStats, OnEvent, Will
 from fog_common.bus.connection import CLOSE_S, CONNECT_S, V5, V311, ConnectionEnd, ConnectionOptions, Leave, MqttConnection
 from fog_common.bus.line import BusLine, SoleSeat
 from fog_common.bus.sendqueue import MAX_BYTES, MAX_CONTROL, SendQueue
@@ -27,6 +27,11 @@ log = logging.getLogger(__name__)
 
 FAILOVER_S: Final = 2.0
 """Time that a node of a cluster gets to accept TCP before the next is tried. If none does, each gets the full time: the link may be slow."""
+RETRY_S: Final = 3.5
+"""Time that TCP gets while the link is down. The kernel repeats a SYN after 1, 3 and 7 s, so a longer attempt would be slow to notice the link's
+return. Every fourth attempt still gets the full time."""
+LOG_EVERY_S: Final = 60.0
+"""Time between two lines about a link that stays down."""
 
 
 class MqttBus:
@@ -84,6 +89,19 @@ class MqttBus:
         """Events on which `on_event` raised."""
         return self.line.handler_errors
 
+    @property
+    def stats(self) -> LinkStats:
+        return self.line.meter.stats
+
+    def set_keepalive(self, seconds: int) -> None:
+        self._options.keepalive_s = seconds
+        self.line.bell.ring()
+
+    def cap(self, bytes_per_s: float | None) -> None:
+        """Send and receive at most so many IP bytes a second each; None lifts the cap. Messages with QoS 1 are sent regardless."""
+        self.line.up_throttle.bytes_per_s = self.line.down_throttle.bytes_per_s = bytes_per_s
+        self.line.bell.ring()
+
     def start(self) -> None:
         if not self._started and not self.leave.asked.is_set():
             self._started = True
@@ -133,10 +151,12 @@ class MqttBus:
         endpoints.rotate(secrets.randbelow(len(endpoints)))
         failures: list[ConnectionEnd] = []  # of the endpoints that were tried since the last wait
         hurried = len(endpoints) > 1
+        unanswered, log_at = 0, 0.0  # rounds of attempts in a row that found no link
+        stood_s = 0.0
+        idle_before_s = 0.0  # the silence after which the last connection failed
         while not self.leave.asked.is_set():
-            connection = self._connection = MqttConnection(
-                self._options, self.line, self.leave, version, endpoints[0], FAILOVER_S if hurried else None
-            )
+            reach_s = FAILOVER_S if hurried else RETRY_S if unanswered % 4 != 3 and (unanswered or stood_s) else None
+            connection = self._connection = MqttConnection(self._options, self.line, self.leave, version, endpoints[0], reach_s, idle_before_s)
             try:
                 end = connection.run()
             except Exception as error:  # a bug, here or in paho, must not end the thread
@@ -146,6 +166,13 @@ class MqttBus:
             self.line.lost(connection.unacknowledged())
             if end is None or self.leave.asked.is_set():
                 break
+            if end.planned:
+                self.line.emit(Disconnected(end.why))
+                up, idle_before_s = False, 0.0
+                continue
+            idle_before_s = connection.keepalive.idle_before_s if up else 0.0
+            if up:
+                self.line.meter.lost(connection.keepalive.alive_at, end.why)
             if end.version and version == V5:
                 log.info("no MQTT 5 here (%s), trying 3.1.1", end.why)
                 version = V311
@@ -164,7 +191,11 @@ class MqttBus:
             failures, hurried = [], up and len(endpoints) > 1
             stood_s, up = time.monotonic() - connection.up_at if up else 0.0, False
             wait_s = self._backoff.wait_s(end.ending, stood_s)
-            log.warning("%s: %s; next attempt in %.1f s", f"connection lost after {stood_s:.0f} s" if stood_s else "no connection", end.why, wait_s)
+            unanswered = unanswered + 1 if end.ending == "no_link" else 0
+            if unanswered <= 1 or time.monotonic() >= log_at:
+                log_at = time.monotonic() + LOG_EVERY_S
+                what = f"connection lost after {stood_s:.0f} s" if stood_s else "no connection"
+                log.warning("%s: %s; next attempt in %.1f s", what, end.why, wait_s)
             self.line.emit(Disconnected(end.why, end.credentials, end.revoked))
             self.leave.asked.wait(wait_s)
         if up:

@@ -53,11 +53,11 @@ class SendQueue:
         self.bytes += len(letter.payload)
         self._keep_bounds()
 
-    def take(self, window: int) -> Queued | None:
-        """The next message to send, or None. window: QoS 1 messages that may still be sent before an acknowledgement."""
+    def take(self, window: int, bulk: bool = True) -> Queued | None:
+        """The next message to send, or None. window: QoS 1 messages that may still be sent before an acknowledgement. bulk: QoS 0 may go."""
         if self._control and window > 0:
             queue = self._control
-        elif self._bulk:
+        elif self._bulk and bulk:
             queue = self._bulk
         else:
             return None
@@ -65,9 +65,9 @@ class SendQueue:
         self.bytes -= len(letter.payload)
         return letter
 
-    def ready(self, window: int) -> bool:
+    def ready(self, window: int, bulk: bool = True) -> bool:
         """Whether take() would return a message."""
-        return bool(self._bulk) or (bool(self._control) and window > 0)
+        return (bulk and bool(self._bulk)) or (bool(self._control) and window > 0)
 
     def put_back(self, unacknowledged: Iterable[Queued]) -> list[Queued]:
         """After a lost connection: put unacknowledged QoS 1 messages to the front, in their order. Returns those that are given up."""

@@ -57,14 +57,12 @@ def test_packets_of_paho_keep_their_place_and_never_cut_into_a_message(wired: Wi
     assert PacketReader(client.protocol == paho.MQTTv5).feed(written(*wired)) == [Received("a", long), b"\xc0\0", Received("b", b"")]
 
 
-def test_one_read_takes_many_messages_and_counts_for_the_keepalive(wired: Wired):
+def test_one_read_takes_many_messages(wired: Wired):
     (client, broker), got = wired, list[Received]()
-    client._last_bytes_received = 0.0
     broker.sendall((publish_head("a", 1, False, client.protocol == paho.MQTTv5) + b"x") * 100)
     client.read(got.append)
-    client.loop_misc()
     assert got == [Received("a", b"x")] * 100
-    assert client.socket() is not None
+    assert client.read_bytes == 100 * (len(publish_head("a", 1, False, client.protocol == paho.MQTTv5)) + 1)
 
 
 def test_an_endless_length_ends_the_connection(wired: Wired):
