@@ -31,7 +31,7 @@ from fog_agent.worker.figures import UsageCounter, WorkerFigures
 from fog_agent.worker.frames import State, WorkerSetup
 from fog_agent.worker.hosting import Prepared
 from fog_agent.worker.table_trust import ReadKeys, TableTrust
-from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, Received
+from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, LinkStats, Received
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, WireError
 from fog_common.runtime.effects import Changed, Compute, Listen, Persist, Raised
@@ -39,6 +39,7 @@ from fog_common.runtime.host import Host
 from fog_common.runtime.machine import Numbers
 from fog_common.runtime.requests import Respond
 from fog_common.transfer.endpoint import PublishFrame
+from fog_common.transfer.sizing import LinkRates
 from fog_common.wire import topics
 from fog_common.wire.messages import DesiredJob, WorkerState
 from fog_common.wire.parts import smallest
@@ -294,6 +295,10 @@ class WorkerCore:
             self._report(now)
 
     # -- in: the bus -----------------------------------------------------------------------
+
+    def on_link(self, stats: LinkStats, cap_bytes_per_s: float | None = None) -> None:
+        """The bus has measured its link anew. cap_bytes_per_s: the bus's limit, if it has one."""
+        self._hosted.endpoint.set_link(LinkRates.of(stats.up_bytes_per_s, stats.down_bytes_per_s, stats.rtt_s, cap_bytes_per_s))
 
     def on_bus(self, now: float, event: BusEvent) -> None:
         match event:

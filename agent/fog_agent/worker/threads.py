@@ -45,7 +45,7 @@ from fog_agent.worker.message_cost import message_seconds
 from fog_agent.worker.opqueue import OpDone, OpFailed
 from fog_agent.worker.personalised_model import keep, write_model
 from fog_agent.worker.tickets import NO_TASK, Tickets
-from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, Received
+from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, LinkStats, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.deprecation import old_names
 from fog_common.energy.model import Parts
@@ -138,6 +138,8 @@ class Worker:
         self._memory = (0.0, -inf)
         """(resident bytes, time of the read)."""
         self._bus: MqttBus | None = None
+        self._link: LinkStats | None = None
+        """The last measurement that the core was given."""
         self._prepared: Prepared | None = None
         self._disk: CheckpointThread | None = None
         self._space: SpillFolder | None = None
@@ -214,6 +216,9 @@ class Worker:
 
     def _step(self, item: Any, lender: Lender | None) -> None:
         now, core = time.monotonic(), self.core
+        if self._bus is not None and (link := self._bus.stats) is not self._link:
+            self._link = link
+            core.on_link(link)
         match item:
             case Requested(ticket, message):
                 core.on_request(now, ticket, message)

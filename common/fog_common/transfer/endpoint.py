@@ -25,10 +25,23 @@ from fog_common.transfer import frames
 from fog_common.transfer.blobs import Blobs, Purpose, Space
 from fog_common.transfer.frames import Ack, Offer, Payload
 from fog_common.transfer.guests import Guests
-from fog_common.transfer.letters import Acked, Address, Arrived, BlobMeta, Content, Letter, LetterRefused, Output, PublishFrame, TransferLimits
+from fog_common.transfer.letters import (
+    Acked,
+    Address,
+    Arrived,
+    BlobMeta,
+    Content,
+    Letter,
+    LetterRefused,
+    Output,
+    PublishFrame,
+    Transfer,
+    TransferLimits,
+)
 from fog_common.transfer.outbox import no_lag
 from fog_common.transfer.receiver import Receiver
 from fog_common.transfer.sender import Sender
+from fog_common.transfer.sizing import LinkRates
 from fog_common.wire import topics
 from fog_common.wire.topics import Route
 
@@ -188,6 +201,19 @@ class Endpoint:
         """Take new limits that are made from `self.limits`, e.g. the broker's largest payload; blobs on the way in larger chunks are cut anew."""
         self.limits = self._receiver.limits = limits
         self._sender.outbox.cut_anew(limits)
+
+    def set_link(self, rates: LinkRates) -> None:
+        """Fit frames and windows to this node's link from now on. Senders learn of its downlink from the next Ack."""
+        self._sender.outbox.up_bytes_per_s = rates.up
+        self._receiver.acks.down_bytes_per_s = rates.down
+
+    def transfers(self) -> list[Transfer]:
+        """The progress of what is on its way in chunks, for each peer and direction."""
+        outgoing = []
+        for line in self._sender.outbox.lines.values():
+            if size_bytes := sum(flow.parcel.size for flow in line.flows.values()):
+                outgoing.append(Transfer(line.peer, True, size_bytes - sum(flow.bytes_left for flow in line.flows.values()), size_bytes))
+        return [*outgoing, *self._receiver.transfers()]
 
     def pending(self) -> list[tuple[Hashable, str, int, float]]:
         """(key, node, bytes that the node lacks, time of send) of each outstanding letter, oldest first per node; for status."""

@@ -129,6 +129,15 @@ class PublishFrame(Struct, frozen=True):
     """Bytes of blobs in the frame, which count for `use`; so does the rest, unless the frame carries a task's message."""
 
 
+class Transfer(Struct, frozen=True):
+    """The progress of all large messages to one node, or from it."""
+
+    node: str
+    sending: bool
+    done_bytes: int
+    size_bytes: int
+
+
 class Arrived(Struct, frozen=True):
     """A letter whose blobs are all in the table. The letter stays parked until the host calls accept() or refuse()."""
 

@@ -37,6 +37,8 @@ class Outbox:
         self.lag_of: Callable[[str], int] = no_lag
         self.root_saved = -1
         self.rewinds = 0
+        self.up_bytes_per_s = 0
+        """Of this node's link; 0: fast."""
         self.lines: dict[str, PeerLine] = {}
         self.casts: dict[tuple[str, int], Casting] = {}
         self.keys: dict[Hashable, dict[tuple[str, tuple[str, int]], Sending]] = {}

@@ -16,7 +16,7 @@ from fog_common.transfer.assembly import Assembly, StreamedAssembly
 from fog_common.transfer.blobs import Blobs, Purpose, Space
 from fog_common.transfer.frames import MAX_STATES, Ack, BlobPart, BlobState, LetterState, Offer, StateProbe, is_hash
 from fog_common.transfer.incoming import MAX_STREAMS, LetterRefusal, Memory, PendingLetter, Source, Underway, offered
-from fog_common.transfer.letters import REST, Address, Arrived, BlobMeta, Content, Letter, Output, PublishFrame, TransferLimits
+from fog_common.transfer.letters import REST, Address, Arrived, BlobMeta, Content, Letter, Output, PublishFrame, Transfer, TransferLimits
 from fog_common.wire.text import printable
 from fog_common.wire.topics import Route
 
@@ -28,6 +28,8 @@ class OwedAcks:
         self._incarnation = incarnation
         self._number = 0
         """Of the last Ack. All peers share the numbers: a peer that was forgotten does not take the next Ack for an old one."""
+        self.down_bytes_per_s = 0
+        """Of this node's link; 0: fast."""
         self.marked: dict[str, Source] = {}
         """Peers with news since the last `take`; those with `flush` are due an Ack."""
         self._late: dict[str, Source] = {}
@@ -147,6 +149,17 @@ class Receiver:
     def received(self, node: str) -> int:
         source = self._sources.get(node)
         return 0 if source is None else source.received
+
+    def transfers(self) -> list[Transfer]:
+        transfers = []
+        for node, source in self._sources.items():
+            if source.assemblies:
+                there = sum(
+                    len(content) for memory in source.streams.values() for waiting in memory.waiting.values() for content in waiting.content.values()
+                )
+                done_bytes = sum(min(each.size, (each.prefix + len(each.beyond)) * each.chunk) for each in source.assemblies.values())
+                transfers.append(Transfer(node, False, there + done_bytes, there + sum(each.size for each in source.assemblies.values())))
+        return transfers
 
     # -- frames ----------------------------------------------------------------------------
 

@@ -1,0 +1,55 @@
+"""How large the frames to a peer are, and how many are on their way, for a link of a given rate. Pure.
+
+An outage costs the frame that it cuts, and a cancelled message costs the frames that have left. So both follow the rate of the slower end.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+FRAME_S: Final = 1.0
+"""Longest time that one frame should take."""
+MIN_FRAME_BYTES: Final = 8 * 1024
+"""Below this, headers would take more than a few per cent."""
+WINDOW_S: Final = 8.0
+"""Time that the frames on their way should take. It must cover two round trips through full queues."""
+MIN_WINDOW: Final = 4
+FAR_S: Final = 0.02
+"""A round trip that no local network has."""
+FAR_BYTES_PER_S: Final = 64 * 1024
+"""The rate that such a link is taken to have until it is measured."""
+
+
+class LinkRates(Struct, frozen=True):
+    """The rates of a node's own link to the broker, in bytes per second; 0: fast, or not known."""
+
+    up: int = 0
+    down: int = 0
+
+    @classmethod
+    def of(cls, up: float | None, down: float | None, rtt_s: float | None, cap: float | None = None) -> LinkRates:
+        """Make them from measurements; None: not measured. cap: a limit on both directions."""
+        guess = FAR_BYTES_PER_S if rtt_s is not None and rtt_s >= FAR_S else 0
+        return cls(slower(int(up or guess), int(cap or 0)), slower(int(down or 0), int(cap or 0)))
+
+
+def slower(one: int, other: int) -> int:
+    """The lower of two rates, of which 0 is the highest."""
+    return min(one, other) if one and other else one or other
+
+
+def frame_bytes(bytes_per_s: int, max_bytes: int) -> int:
+    """Return `max_bytes`, or the smaller power of two that fits the rate."""
+    if not bytes_per_s:
+        return max_bytes
+    fitting = max(MIN_FRAME_BYTES, int(bytes_per_s * FRAME_S))
+    return min(max_bytes, 1 << (fitting.bit_length() - 1))
+
+
+def window_frames(bytes_per_s: int, size_bytes: int, max_frames: int) -> int:
+    """Return the number of frames of this size that may be on their way."""
+    if not bytes_per_s:
+        return max_frames
+    return min(max_frames, max(MIN_WINDOW, int(bytes_per_s * WINDOW_S / size_bytes)))
