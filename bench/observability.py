@@ -1,6 +1,6 @@
 """What it costs to be seen, and whether what is shown is true: time of a scrape, overhead of metrics and energy, bytes against the broker's.
 
-    python -m bench.observability [scrape] [overhead] [bytes]
+    python -m bench.observability [scrape] [overhead] [bytes] [idle]
 
 Every function returns {"value": …, and its parts}, as the other figures of the bench do.
 """
@@ -23,6 +23,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
+import psutil
+
 from fog_common.bus.base import BusEvent, Connected, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.telemetry.metrics import NODE_GAUGES, USES, joules
@@ -39,6 +41,7 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
     "scrape_s": ("at most", 0.3, "scrape of 1 000 nodes x 20 series, over HTTP"),
     "metrics_overhead": ("at most", 0.05, "change of a round's time by metrics and energy, upper end of the 95 % interval"),
     "byte_error": ("at most", 0.02, "our byte counters / those of mosquitto's $SYS - 1"),
+    "idle_written_gb": ("at most", 0.3, "GB a day that an idle coordinator of four nodes writes while it is scraped"),
 }
 JOB: Final[dict[str, Any]] = {
     "method": {"name": "fedavg", "local_steps": 5},
@@ -343,15 +346,33 @@ def _asked(fleet: LocalFleet) -> dict[str, float]:
     return {name: last[topic] for name, topic in SYS.items()}
 
 
+# -- idle ----------------------------------------------------------------------------------
+
+
+def idle_writes(seconds: int = 120, scrape_s: int = 15) -> dict[str, Any]:
+    """GB a day that the coordinator writes while no job runs. The temporary folder must be on a disk."""
+    with tempfile.TemporaryDirectory() as folder, LocalFleet(Path(folder), 3, backend="standin") as fleet:
+        time.sleep(scrape_s)  # the nodes announce themselves
+        coordinator = psutil.Process(fleet.processes["coordinator"].pid)
+        before = coordinator.io_counters().write_bytes
+        for _ in range(seconds // scrape_s):
+            with urllib.request.urlopen(fleet.metrics_url) as answer:
+                answer.read()
+            time.sleep(scrape_s)
+        written = coordinator.io_counters().write_bytes - before
+    return {"value": written / seconds * 86_400 / 1e9, "written_bytes": written, "seconds": seconds}
+
+
 FIGURES: Final[dict[str, tuple[str, Callable[[], dict[str, Any]]]]] = {
     "scrape": ("scrape_s", scrape),
     "overhead": ("metrics_overhead", overhead),
     "bytes": ("byte_error", byte_counters),
+    "idle": ("idle_written_gb", idle_writes),
 }
 
 
 def measure() -> dict[str, dict[str, Any]]:
-    """All three, under the names of BARS."""
+    """All figures, under the names of BARS."""
     return {name: figure() for name, figure in FIGURES.values()}
 
 

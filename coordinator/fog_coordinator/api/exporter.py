@@ -180,8 +180,8 @@ class Exporter:
             up.append((labels, float(node.online and node.node in fresh)))
             if node.stopped or node.revoked:
                 samples.setdefault("fog_node_stopped", []).append((labels, 1.0))
-            if node.kept_at:
-                seen.append((labels, self._core.wall.at(node.kept_at)))
+            if node.spoke_at:
+                seen.append((labels, self._core.wall.at(node.spoke_at)))
             if grams := node.kept.get("carbon_g"):
                 self._carbon[node.node] = {node.profile.site: grams}
                 _add(carbon, self._carbon[node.node])

@@ -35,6 +35,8 @@ from fog_coordinator.state.user_directories import ManagementApi
 
 KEPT_PER_S: Final = 500
 """Nodes, and workers of each job, whose sums are written in a second."""
+IDLE_KEEP_S: Final = 60.0
+"""Time between two writes of the nodes' sums while no job runs. Heartbeats change them all the time, and each commit costs the disk tens of kB."""
 MOST_REPEATED: Final = 250
 """Unconfirmed Desired messages that one sweep repeats, so that a coordinator that is behind does not add to its own load."""
 
@@ -79,6 +81,9 @@ class FleetState:
         self._rested_at: dict[str, float] = {}  # job -> time from which `write_soon` writes its row again
         self._unwritten: dict[str, float] = {}  # the same, of jobs whose row waits for it
         self._unconfirmed: dict[str, None] = {}  # nodes that may not have applied their last Desired
+        self._nodes_due = 0  # rows of nodes that `keep_some` has yet to write
+        self._nodes_due_at = 0.0  # time at which it looks for more while no job runs
+        self._idle_at = 0.0
         for job in self.book.jobs:
             self.desk.index(job)
         for job in self.book.unreadable:
@@ -166,7 +171,13 @@ class FleetState:
                 entry.keep_at = self._rested_at[entry.job.id] = now + len(entry.job.seats) / KEPT_PER_S
                 self._unwritten.pop(entry.job.id, None)
                 self.out.write(*entry.rows())
-        self.out.write(*self.registry.changed_rows(KEPT_PER_S))
+        if self.book.placed:
+            self._idle_at = now + IDLE_KEEP_S  # a job's last counts come after its end
+        if now < self._idle_at or now >= self._nodes_due_at:
+            self._nodes_due, self._nodes_due_at = self.registry.changed_count, now + IDLE_KEEP_S
+        count = min(self._nodes_due, KEPT_PER_S)
+        self._nodes_due -= count
+        self.out.write(*self.registry.changed_rows(count))
 
     def index(self, now: float, job: Job) -> None:
         """The job's seats, state or view have changed. A new key comes with a view under which no earlier key was told."""

@@ -56,7 +56,7 @@ log = logging.getLogger(__name__)
 KEEP_S: Final = 60.0
 """Longest time between two writes of the counts to the journal."""
 SCRAPED_KEEP_S: Final = 1.0
-"""The same while metrics are served, see Core.keep_some."""
+"""Time between two calls of Core.keep_some, which decides what to write while metrics are served."""
 BATCH_S: Final = 0.05
 """Longest time for which waiting messages are handled before their rows are committed together."""
 RETRY_S: Final = 2.0

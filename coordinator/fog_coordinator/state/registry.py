@@ -73,6 +73,11 @@ class Registry:
     def get(self, name: str) -> Node | None:
         return self._nodes.get(name)
 
+    @property
+    def changed_count(self) -> int:
+        """Number of rows that `changed_rows` can return."""
+        return len(self._unkept)
+
     def changed_rows(self, most: int) -> list[Row]:
         """Rows of at most so many nodes that have spoken since they were returned here, those that have waited longest."""
         return [self._unkept.popitem(last=False)[1].row() for _ in range(min(most, len(self._unkept)))]

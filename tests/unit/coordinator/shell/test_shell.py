@@ -20,7 +20,7 @@ from fog_common.program.inbox import Inbox
 from fog_common.wire import messages, topics
 from fog_common.wire.messages import Announce, Goodbye, Heartbeat, Profile, Reply, Request
 from fog_coordinator.core import Core
-from fog_coordinator.lifecycle.fleet_state import KEPT_PER_S
+from fog_coordinator.lifecycle.fleet_state import IDLE_KEEP_S, KEPT_PER_S
 from fog_coordinator.shell import app
 from fog_coordinator.shell.config import CoordinatorConfig, load_config, state_dir
 from fog_coordinator.shell.journal import Journal
@@ -249,8 +249,8 @@ def test_a_scrape_writes_nothing_and_shows_no_count_that_a_kill_would_lose(tmp_p
     desk, nodes = Desk(tmp_path), KEPT_PER_S + 20
     desk.turn(*greetings(nodes, sent_bytes=1.0))
     made = commits(desk, monkeypatch)
-    for _ in range(2):
-        desk.now += 1.0
+    for seconds in (IDLE_KEEP_S, 1.0):
+        desk.now += seconds
         desk.turn()
     desk.turn(*greetings(nodes, sent_bytes=5.0))
     assert shown() == nodes
@@ -258,6 +258,19 @@ def test_a_scrape_writes_nothing_and_shows_no_count_that_a_kill_would_lose(tmp_p
     desk.service._renew(desk.now)
     desk.turn(*greetings(nodes, nonce="restarted meanwhile"))
     assert shown() == nodes
+    desk.journal.close()
+
+
+def test_an_idle_coordinator_that_serves_metrics_commits_once_a_minute(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    desk = Desk(tmp_path)
+    made = commits(desk, monkeypatch)
+    for second in range(1, 181):
+        desk.now += 1.0
+        name = ("cloud-1", "pi-1")[second % 2]
+        desk.hear(name, Heartbeat(name, "n", uptime_s=second, counters={"ctl_sent_bytes": float(second)}))
+    assert [rows for rows, _ in made] == [2, 2, 2]
+    page = Scrapes(desk.turn).metrics().body.decode()
+    assert 'fog_node_bytes_total{direction="sent",node="cloud-1",plane="ctl",site="cloud"} 180.0' in page
     desk.journal.close()
 
 
@@ -279,6 +292,7 @@ def test_who_looks_while_the_disk_is_full_is_answered_and_nothing_piles_up(tmp_p
     blocker = sqlite3.connect(tmp_path / "journal.sqlite")
     blocker.execute("CREATE TRIGGER full BEFORE INSERT ON nodes BEGIN SELECT RAISE(ABORT, 'disk full'); END")
     blocker.commit()
+    desk.now += IDLE_KEEP_S
     for _ in range(50):
         desk.now += 1.0
         desk.hear("pi-1", Heartbeat("pi-1", "n", uptime_s=desk.now, counters={"ctl_sent_bytes": desk.now}))
@@ -289,7 +303,7 @@ def test_who_looks_while_the_disk_is_full_is_answered_and_nothing_piles_up(tmp_p
     blocker.close()
     desk.now += 3.0
     desk.turn()
-    desk.now += 3.0
+    desk.now += IDLE_KEEP_S
     desk.hear("pi-1", Announce("pi-1", "n", Profile("edge", "home")))
     desk.hear("pi-1", Heartbeat("pi-1", "n", uptime_s=desk.now))
     core = Core("c2", desk.journal.load())
