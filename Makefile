@@ -47,7 +47,7 @@ TIERS ?= demo test test-claims test-ui test-tutorials test-flower test-openvino 
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-claims test-ui test-cluster bench-cluster test-tutorials test-flower test-openvino test-models test-floors test-newest digests screens bench bench-loop bench-scale bench-peers chaos $(CHAOS) attacks packages test-packages arm release-check clean
+.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-claims test-ui test-cluster bench-cluster test-tutorials test-flower test-openvino test-models test-floors test-newest digests screens bench bench-loop bench-scale bench-peers bench-links chaos $(CHAOS) attacks packages test-packages arm release-check clean
 
 help:
 	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
@@ -68,6 +68,7 @@ help:
 	@echo "make screens record the screens of fogctl anew in tests/golden/screens, after a change of what it prints"
 	@echo "make bench   measure against a bare MQTT loop, numpy and torch; writes bench/results/latest.json"
 	@echo "make bench-peers  install Flower and NVIDIA FLARE into .peers and measure them beside foglearn (ARGS=--help)"
+	@echo "make bench-links  rounds, bills and serving behind bad links in network namespaces (about 25 minutes; ARGS=\"flap thin\" for some)"
 	@echo "make bench-loop   drift alarms, their cost, cycles under kills, and random labels (about 40 minutes; ARGS=cost)"
 	@echo "make bench-scale  the coordinator with 250 to 5 000 stand-in agents, played and live (about six minutes; ARGS=\"--nodes 1000\")"
 	@echo "make bench-cluster  kills, takeovers, 5 000 agents and 100 schedules of faults on those servers (an hour; ARGS=--help)"
@@ -177,6 +178,9 @@ bench: $(READY)
 
 bench-peers: $(READY)
 	$(BIN)/python -m bench.peers --pip-args="$(PIP_ARGS)" $(ARGS)
+
+bench-links: $(READY)
+	$(BIN)/python -m bench.links $(ARGS)
 
 bench-loop: $(READY)
 	$(BIN)/python -m bench.loop $(ARGS)

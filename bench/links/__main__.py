@@ -1,0 +1,118 @@
+"""Measure foglearn behind bad links, beside a plain resumable copy, and print the table. Exit code 1 if a bound is missed."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from bench.links.fleet import ROOT
+from bench.links.row import Row, table
+from bench.links.scenarios import RESULT, SCENARIOS
+from bench.peers import network
+from fog_common.program.logs import last_lines
+
+LIMIT_S: Final = 1800.0
+"""A scenario has a shorter limit of its own; this one ends a scenario that hangs."""
+STAGGER_S: Final = 20.0
+"""Time between two starts, because a starting fleet takes a whole core."""
+
+
+class Run:
+    """A scenario in namespaces of its own. They have no names, and the kernel removes them with all their processes when the scenario ends."""
+
+    def __init__(self, name: str, folder: Path) -> None:
+        self.name, self._folder, self._started_at = name, folder, time.monotonic()
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir(parents=True)
+        command = network.isolated(sys.executable, "-m", "bench.links.scenarios", name, str(folder))
+        with (folder / "scenario.log").open("wb") as log:
+            self._process = subprocess.Popen(command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
+
+    def row(self) -> Row | None:
+        """Return the result, or None while the scenario runs."""
+        if self._process.poll() is None:
+            if time.monotonic() < self._started_at + LIMIT_S:
+                return None
+            self.stop()
+            return Row(f"no result after {LIMIT_S:.0f} s", missed=["a result"])
+        if self._process.returncode:
+            return Row(f"failed: {last_lines(self._folder / 'scenario.log', 1)}", missed=["a result"])
+        return msgspec.json.decode((self._folder / RESULT).read_bytes(), type=Row)
+
+    def stop(self) -> None:
+        self._process.kill()
+        self._process.wait()
+
+
+def measure(names: Sequence[str], folder: Path, max_running: int) -> Iterator[tuple[str, Row]]:
+    """Run the scenarios side by side, and yield each result when it is there."""
+    waiting = sorted(names, key=lambda name: SCENARIOS[name].minutes)
+    running: list[Run] = []
+    start_at = 0.0
+    try:
+        while waiting or running:
+            if waiting and len(running) < max_running and time.monotonic() >= start_at:
+                name = waiting.pop()
+                running.append(Run(name, folder / name))
+                start_at = time.monotonic() + STAGGER_S
+            time.sleep(0.5)
+            for run in list(running):
+                row = run.row()
+                if row is not None:
+                    running.remove(run)
+                    yield run.name, row
+    finally:
+        for run in running:
+            run.stop()
+
+
+def parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog="python -m bench.links", description=__doc__)
+    parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=f"any of {', '.join(SCENARIOS)} (default: all)")
+    parser.add_argument("--jobs", type=int, default=11, help="scenarios that run at once, each with about 1 GB of memory (default: 11)")
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep each scenario's logs, state and timeline in DIR/SCENARIO, which is replaced")
+    parser.add_argument("--results", type=Path, default=ROOT / "bench/results/links.json", help="file for the figures (default: %(default)s)")
+    return parser
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    options = parser().parse_args(arguments)
+    if unknown := [name for name in options.scenarios if name not in SCENARIOS]:
+        parser().error(f"no scenario is called {unknown[0]}; there are {', '.join(SCENARIOS)}")
+    if options.jobs < 1:
+        parser().error(f"--jobs must be at least 1, got {options.jobs}")
+    refusal = network.refusal() if os.access("/dev/net/tun", os.R_OK | os.W_OK) else "no access to /dev/net/tun"
+    if refusal:
+        sys.stderr.write(f"cannot make the links ({refusal}): this needs Linux with util-linux and iproute2, and perhaps root\n")
+        return 2
+
+    names = [name for name in SCENARIOS if name in options.scenarios or not options.scenarios]
+    rows: dict[str, Row] = {}
+    options.results.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix="links-", ignore_cleanup_errors=True) as scratch:
+        for name, row in measure(names, (options.keep or Path(scratch)).resolve(), options.jobs):
+            rows[name] = row
+            sys.stderr.write(f"{row.markdown(name)}\n")
+            options.results.write_bytes(msgspec.json.format(msgspec.json.encode(rows)))
+    sys.stdout.write(f"\n{table((name, rows[name]) for name in names)}\n")
+    return int(any(row.missed for row in rows.values()))
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.stderr.write("stopped; the finished scenarios are stored\n")
+        sys.exit(130)

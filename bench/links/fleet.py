@@ -1,0 +1,133 @@
+"""A fleet as on real machines, with TLS, enrolment and sealed jobs, whose nodes lie behind shapers. It must run inside `network.isolated`."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import sys
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import yaml
+
+from bench.links import plain_copy
+from bench.links.link import Link
+from bench.links.shaper import Shaper, inside
+from bench.peers.deployment import SERVER, Deployment, Failed
+from bench.peers.network import SERVER_ADDRESS, listens
+from bench.peers.systems.foglearn import AS_USER, OPERATOR
+from fog_common.errors import Unreachable
+from fog_common.wire.api.states import ONLINE
+from fog_common.wire.api.verbs import ListNodes
+from foglearn.client import Client
+from foglearn.connection import Fleet
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.fleet.identities import Identities
+from foglearn.settings import settings
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+NODE: Final = "pi-1"
+"""The node whose link is measured."""
+PORT: Final = 8883
+POLL_S: Final = 0.5
+START_S: Final = 300.0
+QUIET_S: Final = 5.0
+
+
+class ShapedFleet:
+    """The broker, the coordinator and a cloud node. `add_node` adds the others. All files and logs are in `folder`."""
+
+    def __init__(self, folder: Path) -> None:
+        mosquitto = find_mosquitto()
+        if mosquitto is None:
+            raise Failed("mosquitto is not installed (Debian: apt install mosquitto)")
+        variables = {"LANG": "C.UTF-8", "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1", "PYTHONPATH": str(ROOT), "HOME": str(folder)}
+        variables["PATH"] = f"{sys.prefix}/bin:{os.environ['PATH']}"
+        self.folder = folder
+        self.deployment = Deployment(folder, folder, variables)
+        self.shapers: dict[str, Shaper] = {}
+        self.deployment.run("init", *AS_USER, "fogctl", "broker", "init", f"--listen={SERVER_ADDRESS}:{PORT}", "--out", folder)
+        self.deployment.start(SERVER, "broker", *AS_USER, mosquitto, "-c", "mosquitto.conf")
+        self.deployment.wait("the broker to listen", lambda: listens(PORT))
+        self.deployment.start(SERVER, "coordinator", "fog-coordinator", "run", "--config", "coordinator.yaml", "--state-dir", folder / "coordinator")
+        self._start_agent("cloud-1", {})
+        self.client = Client(settings(str(folder / OPERATOR)), timeout_s=30.0).__enter__()
+        self.api = Fleet(self.client, contextlib.ExitStack())
+        self.wait("the cloud node", lambda: self.is_online("cloud-1"))
+
+    def add_node(self, node: str, link: Link, config: Mapping[str, Any] | None = None, tier: str = "edge") -> Shaper:
+        """Enrol a node at a site of its own, start it, and wait until it has measured its link. config: further keys of its agent.yaml.
+
+        The node holds no replicas, so that its link carries only its own part of a round.
+        """
+        shaper = self._shape(node, link)
+        answer = self.fogctl("enroll", node, f"--tier={tier}", f"--site={node}", "--json")
+        line = json.loads(answer)["data"]["lines"][0]["line"]
+        self.deployment.run(f"join-{node}", *inside(node), "fog-agent", "join", line, "--config", f"agent-{node}.yaml")
+        self.fogctl("node", "set", node, "--no-right=hold_copies")
+        self._start_agent(node, config or {}, *inside(node))
+        self.wait(f"{node} to join", lambda: self.is_online(node))
+        self.wait(f"the link of {node} to be quiet", lambda: _is_quiet(shaper))
+        return shaper
+
+    def start_plain_copy(self, link: Link, sizes: list[int]) -> Shaper:
+        """Start the baseline on a link of its own; `plain_copy_ended_at` tells when it has finished."""
+        shaper = self._shape("copy", link)
+        (self.folder / "copy").mkdir()
+        tls = Identities(self.folder / "copy", "copy").of("copy", "broker", [SERVER_ADDRESS])
+        program = (sys.executable, "-m", plain_copy.__name__)
+        self.deployment.start(SERVER, "copy-server", *program, "serve", SERVER_ADDRESS, tls.certificate, tls.key)
+        self.deployment.wait("the plain copy's server", lambda: listens(plain_copy.PORT))
+        shaper.await_transfer()
+        # A deployment takes the end of a process for a failure, so the shell stays.
+        staying = ("sh", "-ec", '"$@"; exec sleep infinity', "sh")
+        self.deployment.start("copy", "copy", *inside("copy"), *staying, *program, "copy", SERVER_ADDRESS, tls.ca, *map(str, sizes))
+        return shaper
+
+    def plain_copy_ended_at(self) -> float | None:
+        with contextlib.suppress(ValueError):
+            return float((self.folder / "copy.log").read_text())
+        return None
+
+    def fogctl(self, *arguments: str) -> str:
+        return self.deployment.run("fogctl", "fogctl", *arguments, "--timeout=60", "--config", OPERATOR)
+
+    def is_online(self, node: str) -> bool:
+        return any(each.node == node and each.state == ONLINE for each in self.client.ask(ListNodes()).nodes)
+
+    def wait(self, what: str, holds: Callable[[], bool], limit_s: float = START_S) -> None:
+        """Wait for a condition, which may ask the coordinator. TimeoutError after the limit, Failed if a daemon ends."""
+
+        def polled() -> bool:
+            with contextlib.suppress(Unreachable):
+                if holds():
+                    return True
+            time.sleep(POLL_S)
+            return False
+
+        self.deployment.wait(what, polled, limit_s)
+
+    def pause(self, seconds: float) -> None:
+        """Let time pass. Failed if a daemon ends."""
+        until = time.monotonic() + seconds
+        self.wait("time to pass", lambda: time.monotonic() >= until, seconds + START_S)
+
+    def _shape(self, name: str, link: Link) -> Shaper:
+        self.shapers[name] = Shaper(name, f"10.0.{len(self.shapers) + 1}.2", link)
+        return self.shapers[name]
+
+    def _start_agent(self, node: str, config: Mapping[str, Any], *prefix: str) -> None:
+        file = self.folder / f"agent-{node}.yaml"
+        keys = yaml.safe_load(file.read_text()) | {"state_dir": str(self.folder / node), "shares_machine": True, "energy": {"reader": "model"}}
+        for key, value in config.items():
+            keys[key] = keys.get(key, {}) | value if isinstance(value, dict) else value
+        file.write_text(yaml.safe_dump(keys))
+        self.deployment.start(node, node, *prefix, "fog-agent", "run", "--config", file)
+
+
+def _is_quiet(shaper: Shaper) -> bool:
+    now = time.monotonic()
+    return not any(packet.is_full for direction in (shaper.up, shaper.down) for packet in direction.between(now - QUIET_S, now))

@@ -1,0 +1,44 @@
+"""The links of the benchmark."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+
+@dataclass(frozen=True)
+class Link:
+    """A node's link to the broker.
+
+    Attributes:
+        loss: The share of packets that is lost, in each direction.
+        on_s: With `off_s`, the link flaps: it works for `on_s`, and then drops every packet for `off_s`.
+        nat_idle_s: A connection that was silent for so long is forgotten, and its packets are dropped.
+    """
+
+    rtt_ms: float
+    up_kbit: float
+    down_kbit: float
+    loss: float = 0.0
+    on_s: float = 0.0
+    off_s: float = 0.0
+    nat_idle_s: float = 0.0
+
+    @property
+    def period_s(self) -> float:
+        return self.on_s + self.off_s
+
+    def is_off(self, elapsed_s: float) -> bool:
+        """Return whether the link is off so long after the start of its first window."""
+        return self.off_s > 0 and elapsed_s % self.period_s >= self.on_s
+
+    def windows(self, elapsed_s: float) -> int:
+        """Return the number of windows that have begun so long after the start of the first."""
+        return int(elapsed_s // self.period_s) + 1
+
+
+LTE: Final = Link(80, 2000, 10_000)
+SLOW: Final = Link(600, 256, 2000)
+POOR: Final = Link(600, 256, 256, loss=0.02)
+THIN: Final = Link(600, 64, 2000)
+FLAP: Final = Link(80, 1000, 10_000, on_s=20, off_s=40)

@@ -1,0 +1,105 @@
+"""The baseline: a resumable copy over one TLS connection, which tries again every 2 s.
+
+    python -m bench.links.plain_copy serve ADDRESS CERTIFICATE KEY
+    python -m bench.links.plain_copy copy ADDRESS CA SIZE...
+
+It copies the sizes in turn: the first down, the second up, and so on. Then it prints the monotonic time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import ssl
+import struct
+import sys
+import threading
+import time
+from typing import Final
+
+PORT: Final = 7000
+RETRY_S: Final = 2.0
+DEAD_S: Final = 15
+BLOCK: Final = bytes(16384)
+_REQUEST: Final = struct.Struct("!QQQ")
+"""The number of a copy, its size, and the bytes that the client has of it."""
+_OFFSET: Final = struct.Struct("!Q")
+
+
+def serve(address: str, certificate: str, key: str) -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificate, key)
+    received: dict[int, int] = {}
+
+    def answer(plain: socket.socket) -> None:
+        with contextlib.suppress(OSError), context.wrap_socket(_watched(plain), server_side=True) as connection:
+            while True:
+                number, size, offset = _REQUEST.unpack(_read(connection, _REQUEST.size))
+                if number % 2 == 0:
+                    _send(connection, size - offset)
+                    continue
+                offset = received.get(number, 0)
+                connection.sendall(_OFFSET.pack(offset))
+                while offset < size:
+                    offset += len(_read(connection, min(len(BLOCK), size - offset)))
+                    received[number] = max(received.get(number, 0), offset)
+                connection.sendall(_OFFSET.pack(offset))
+
+    with socket.create_server((address, PORT)) as listener:
+        while True:
+            threading.Thread(target=answer, args=(listener.accept()[0],), daemon=True).start()
+
+
+def copy(address: str, ca: str, sizes: list[int]) -> None:
+    context = ssl.create_default_context(cafile=ca)
+    number = offset = 0
+    while number < len(sizes):
+        retry_at = time.monotonic() + RETRY_S
+        with (
+            contextlib.suppress(OSError),
+            context.wrap_socket(_watched(socket.create_connection((address, PORT), RETRY_S)), server_hostname=address) as connection,
+        ):
+            while number < len(sizes):
+                size = sizes[number]
+                connection.sendall(_REQUEST.pack(number, size, offset))
+                if number % 2 == 0:
+                    while offset < size:
+                        offset += len(_read(connection, min(len(BLOCK), size - offset)))
+                else:
+                    _send(connection, size - _OFFSET.unpack(_read(connection, _OFFSET.size))[0])
+                    _read(connection, _OFFSET.size)
+                number, offset = number + 1, 0
+            return
+        time.sleep(max(0.0, retry_at - time.monotonic()))
+
+
+def _watched(connection: socket.socket) -> socket.socket:
+    """Let the kernel end the connection when the other end has not acknowledged anything for DEAD_S."""
+    connection.settimeout(None)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for option, value in ((socket.TCP_KEEPIDLE, 5), (socket.TCP_KEEPINTVL, 2), (socket.TCP_USER_TIMEOUT, DEAD_S * 1000), (socket.TCP_NODELAY, 1)):
+        connection.setsockopt(socket.IPPROTO_TCP, option, value)
+    return connection
+
+
+def _send(connection: socket.socket, size: int) -> None:
+    for start in range(0, size, len(BLOCK)):
+        connection.sendall(BLOCK[: size - start])
+
+
+def _read(connection: socket.socket, size: int) -> bytes:
+    data = b""
+    while len(data) < size:
+        more = connection.recv(size - len(data))
+        if not more:
+            raise ConnectionError("closed by the other end")
+        data += more
+    return data
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "serve":
+        serve(*sys.argv[2:])
+    else:
+        copy(sys.argv[2], sys.argv[3], [int(size) for size in sys.argv[4:]])
+        sys.stdout.write(f"{time.monotonic()}\n")

@@ -1,0 +1,177 @@
+"""Scenarios that train: a round behind a slow link, behind a flapping one, and under a cap."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Any, Final
+
+from bench.links.fleet import NODE, ShapedFleet
+from bench.links.link import LTE, Link
+from bench.links.row import Row, missed
+from bench.links.traffic import Traffic
+from bench.peers.deployment import Failed
+from fog_common.wire.api.states import ENDED
+from fog_common.wire.api.verbs import ReadJob
+
+JOB: Final = "bench"
+MIN_RATE_SHARE: Final = 0.85
+MAX_BYTES_RATIO: Final = 1.3
+CAP_TOLERANCE: Final = 0.1
+
+
+@dataclass(frozen=True)
+class Round:
+    """A job of one step in a round, with the measured node behind `link`.
+
+    Attributes:
+        hidden: The widths of the perceptron's hidden layers.
+        job: Sections that replace those of plain FedAvg.
+        transfers: The bytes of each parameter that must cross the link, for each transfer in turn: down, up, down, and so on.
+        trainers: Further nodes with data, each behind LTE.
+        heads: Nodes of the tier fog, each behind LTE.
+        rounds: The measurement ends with this many rounds that have the updates of all nodes.
+    """
+
+    link: Link
+    limit_s: float
+    hidden: tuple[int, ...] = (1000, 930)
+    job: Mapping[str, Any] = field(default_factory=dict)
+    transfers: tuple[float, ...] = (4, 4)
+    trainers: tuple[str, ...] = ()
+    heads: tuple[str, ...] = ()
+    rounds: int = 1
+
+    @property
+    def sizes(self) -> list[int]:
+        """The needed bytes of each transfer."""
+        parameters = sum((inputs + 1) * outputs for inputs, outputs in pairwise((64, *self.hidden, 10)))
+        return [round(parameters * each) for each in self.transfers]
+
+    def job_file(self) -> dict[str, Any]:
+        return {
+            "name": JOB,
+            "method": {"name": "fedavg", "local_steps": 1},
+            "model": {"name": "mlp", "hidden": list(self.hidden)},
+            "data": {"name": "digits"},
+            "train": {"rounds": self.rounds, "batch_size": 8, "lr": 0.05},
+            "nodes": {"select": {"names": [NODE, *self.trainers]}},
+            **self.job,
+        }
+
+
+@dataclass(frozen=True)
+class Outcome:
+    traffic: Traffic
+    failure: str | None
+    """Why the round does not count."""
+    online_at: list[float]
+    """The times at which the coordinator showed the node as online."""
+
+
+def rate(spec: Round, fleet: ShapedFleet) -> Row:
+    """Measure the share of the link's rate that the upload reaches. On a lossy link the bound is a share of the plain copy's rate."""
+    outcome, plain = _beside_plain_copy(spec, fleet)
+    down_bytes, up_bytes = spec.sizes
+
+    def shares(traffic: Traffic) -> tuple[float, float]:
+        (down_start, down_end), (up_start, up_end) = traffic.download(down_bytes), traffic.upload(down_bytes)
+        return up_bytes / (up_end - up_start) / traffic.shaper.up.bytes_per_s, down_bytes / (down_end - down_start) / traffic.shaper.down.bytes_per_s
+
+    (plain_up, plain_down), ours = shares(plain), outcome.traffic
+    plain_text = f"{plain_up:.2f} up, {plain_down:.2f} down"
+    if outcome.failure:
+        return Row(f"{outcome.failure}, {ours.reconnections} reconnections", plain_text, missed=["the round ends"])
+    up, down = shares(ours)
+    if spec.link.loss:
+        bounds = {f"{MIN_RATE_SHARE} of the plain copy's rate": up >= MIN_RATE_SHARE * plain_up}
+    else:
+        bounds = {f"{MIN_RATE_SHARE} of the link's rate": up >= MIN_RATE_SHARE, "no reconnection": ours.reconnections == 0}
+    figures = {"up_share": up, "down_share": down, "plain_up_share": plain_up, "plain_down_share": plain_down, "reconnections": ours.reconnections}
+    figures |= {"round_s": ours.seconds, "plain_s": plain.seconds, "bytes_ratio": ours.all_ip_bytes / sum(spec.sizes)}
+    return Row(f"{up:.2f} of the link's rate up, {down:.2f} down, {ours.reconnections} reconnections", plain_text, figures, missed(bounds))
+
+
+def flap(spec: Round, fleet: ShapedFleet) -> Row:
+    """Measure the windows and bytes of a round, and how soon the node is back after its link."""
+    outcome, plain = _beside_plain_copy(spec, fleet)
+    ours, needed = outcome.traffic, sum(spec.sizes)
+    ratio, plain_ratio = ours.all_ip_bytes / needed, plain.all_ip_bytes / needed
+    online_s = max((min([at for at in outcome.online_at if at >= start] + [ours.ended_at]) - start for start in ours.returns()), default=0.0)
+    max_windows = int(1.25 * plain.windows + 1)
+    bounds = {
+        f"{max_windows} windows": outcome.failure is None and ours.windows <= max_windows,
+        f"{MAX_BYTES_RATIO} × the bytes": ratio <= MAX_BYTES_RATIO,
+    }
+    figures = {"windows": ours.windows, "plain_windows": plain.windows, "round_s": ours.seconds, "plain_s": plain.seconds}
+    figures |= {"needed_bytes": needed, "up_bytes": ours.ip_bytes(ours.shaper.up), "down_bytes": ours.ip_bytes(ours.shaper.down)}
+    figures |= {"bytes_ratio": ratio, "plain_bytes_ratio": plain_ratio, "online_s": online_s, "resumed_s": ours.resumed_s()}
+    text = f"{ours.windows} windows, {ratio:.2f} × {needed / 1e6:.1f} MB; online after {online_s:.0f} s, resumed after {ours.resumed_s():.0f} s"
+    plain_text = f"{plain.windows} windows, {plain_ratio:.2f} ×; resumed after {plain.resumed_s():.0f} s"
+    return Row(f"{outcome.failure}: {text}" if outcome.failure else text, plain_text, figures, missed(bounds))
+
+
+def capped(spec: Round, max_kbit: int, fleet: ShapedFleet) -> Row:
+    """Measure the IP rate of the download and of the upload against the node's cap."""
+    fleet.add_node(NODE, spec.link, {"policy": {"max_kbit": max_kbit}})
+    outcome = _train(spec, fleet)
+    if outcome.failure:
+        return Row(outcome.failure, missed=["the round ends"])
+    traffic, shares = outcome.traffic, {}
+    spans = (("up", traffic.shaper.up, traffic.upload(spec.sizes[0])), ("down", traffic.shaper.down, traffic.download(spec.sizes[0])))
+    for name, direction, (start, end) in spans:
+        shares[name] = sum(packet.ip_bytes for packet in direction.between(start, end)) / (end - start) / (max_kbit * 125)
+    bounds = {f"{name} within {CAP_TOLERANCE:.0%} of the cap": abs(share - 1) <= CAP_TOLERANCE for name, share in shares.items()}
+    figures = {f"{name}_share": share for name, share in shares.items()}
+    return Row(f"{shares['up']:.2f} of {max_kbit} kbit/s up, {shares['down']:.2f} down", "", figures, missed(bounds))
+
+
+def _beside_plain_copy(spec: Round, fleet: ShapedFleet) -> tuple[Outcome, Traffic]:
+    started_at = time.monotonic()
+    shaper = fleet.start_plain_copy(spec.link, spec.sizes)
+    for node in spec.trainers:
+        fleet.add_node(node, LTE)
+    for node in spec.heads:
+        fleet.add_node(node, LTE, tier="fog")
+    fleet.add_node(NODE, spec.link)
+    outcome = _train(spec, fleet)
+    fleet.wait("the plain copy", lambda: fleet.plain_copy_ended_at() is not None, spec.limit_s)
+    ended_at = fleet.plain_copy_ended_at()
+    assert shaper.transfer_began_at is not None and ended_at is not None
+    plain = Traffic(shaper, started_at, shaper.transfer_began_at, ended_at)
+    (fleet.folder / "timeline-copy.tsv").write_text(plain.timeline())
+    return outcome, plain
+
+
+def _train(spec: Round, fleet: ShapedFleet) -> Outcome:
+    """Run the job until enough rounds have the updates of all nodes, the job ends, or the time is over."""
+    shaper, submitted_at = fleet.shapers[NODE], time.monotonic()
+    shaper.await_transfer()
+    fleet.api.submit(spec.job_file())
+    fleet.wait("the first transfer", lambda: shaper.transfer_began_at is not None)
+    assert shaper.transfer_began_at is not None
+    online_at: list[float] = []
+    failure: str | None = f"not finished in {spec.limit_s:.0f} s"
+
+    def is_over() -> bool:
+        nonlocal failure
+        if fleet.is_online(NODE):
+            online_at.append(time.monotonic())
+        status = fleet.client.ask(ReadJob(JOB, 0))
+        if not status.sealed:
+            raise Failed("the job is not sealed")
+        if sum(closed.updates > len(spec.trainers) for closed in status.history) >= spec.rounds:
+            failure = None
+        elif status.state in ENDED:
+            failure = f"{status.state} without the node's update"
+        return failure is None or status.state in ENDED
+
+    with contextlib.suppress(TimeoutError):
+        fleet.wait("the round", is_over, spec.limit_s)
+    traffic = Traffic(shaper, submitted_at, shaper.transfer_began_at, time.monotonic())
+    (fleet.folder / "timeline.tsv").write_text(traffic.timeline())
+    (fleet.folder / "status.txt").write_text(fleet.fogctl("job", "status", JOB))
+    return Outcome(traffic, failure, online_at)

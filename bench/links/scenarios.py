@@ -1,0 +1,59 @@
+"""The scenarios, and the program that measures one of them: `python -m bench.links.scenarios NAME FOLDER`, inside `network.isolated`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from bench.links.fleet import NODE, ShapedFleet
+from bench.links.link import FLAP, LTE, POOR, SLOW, THIN
+from bench.links.rounds import Round, capped, flap, rate
+from bench.links.row import Row
+from bench.links.serving import behind_nat, bill
+
+RESULT: Final = "row.json"
+
+
+class Scenario(NamedTuple):
+    minutes: int
+    """Its usual length. Long scenarios start first."""
+    measure: Callable[[ShapedFleet], Row]
+
+
+_TREE: Final = {"method": {"name": "fog", "mode": "vertical", "local_steps": 1}, "topology": {"parents": {NODE: "gate"}}}
+_GOSSIP: Final = {"method": {"name": "gossip", "local_steps": 1}}
+_COMPRESSED: Final = {"compression": {"up": {"quantize": 8}}}
+_MANY_ROUNDS: Final = {"train": {"rounds": 100, "batch_size": 8, "lr": 0.05}}
+
+SCENARIOS: Final = {
+    "lte": Scenario(1, partial(rate, Round(LTE, 120))),
+    "slow": Scenario(3, partial(rate, Round(SLOW, 400))),
+    "thin": Scenario(3, partial(rate, Round(THIN, 400, hidden=(500, 430)))),
+    "poor": Scenario(9, partial(rate, Round(POOR, 900))),
+    "flap": Scenario(3, partial(flap, Round(FLAP, 290))),
+    "flap-25mb": Scenario(18, partial(flap, Round(FLAP, 1130, hidden=(2500, 2425)))),
+    "flap-5min": Scenario(11, partial(flap, Round(replace(FLAP, on_s=10, off_s=300), 960, hidden=(600, 590)))),
+    "flap-tree": Scenario(4, partial(flap, Round(FLAP, 290, job=_TREE, heads=("gate",)))),
+    "flap-gossip": Scenario(5, partial(flap, Round(FLAP, 410, job=_GOSSIP, trainers=("pi-2",)))),
+    "flap-compressed": Scenario(5, partial(flap, Round(FLAP, 410, hidden=(1700, 1690), job=_COMPRESSED, transfers=(4, 1, 1, 1), rounds=2))),
+    "flap-among": Scenario(5, partial(flap, Round(FLAP, 290, job=_MANY_ROUNDS, trainers=("pi-2", "pi-3")))),
+    "idle": Scenario(16, partial(bill, 200, serves=False, metered=False)),
+    "serving": Scenario(17, partial(bill, 400, serves=True, metered=False)),
+    "idle-metered": Scenario(16, partial(bill, 30, serves=False, metered=True)),
+    "serving-metered": Scenario(17, partial(bill, 60, serves=True, metered=True)),
+    "capped": Scenario(2, partial(capped, Round(LTE, 300), 800)),
+    "nat": Scenario(6, behind_nat),
+}
+
+
+if __name__ == "__main__":
+    folder = Path(sys.argv[2])
+    (folder / RESULT).write_bytes(msgspec.json.encode(SCENARIOS[sys.argv[1]].measure(ShapedFleet(folder))))
+    os._exit(0)  # the kernel ends everything else in the namespaces

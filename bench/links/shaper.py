@@ -1,0 +1,179 @@
+"""A bad link between two network namespaces, for kernels without netem.
+
+IP packets pass between two TUN devices through a thread of this process, which delays, limits, drops and counts them. TCP is the kernel's own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import random
+import select
+import struct
+import subprocess
+import threading
+import time
+from collections import deque
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from bench.links.link import Link
+from bench.peers.network import SERVER_ADDRESS
+
+QUEUE_S: Final = 1.0
+"""Length of each direction's drop-tail buffer."""
+FULL_BYTES: Final = 1400
+"""A packet with so much TCP payload is part of a large message."""
+BULK_PACKETS: Final = 10
+"""So many full packets in one direction are a transfer; a TLS handshake has fewer."""
+_TUNSETIFF: Final = 0x400454CA
+_TUN_WITHOUT_HEADER: Final = 0x1001
+_SYN: Final = 0x02
+
+
+class Packet(NamedTuple):
+    """The record of a packet. Times are those of `time.monotonic`."""
+
+    sent_at: float
+    arrives_at: float | None
+    """None if it was dropped."""
+    ip_bytes: int
+    payload_bytes: int
+    new_bytes: int
+    """TCP payload that its connection had not sent before."""
+
+    @property
+    def is_full(self) -> bool:
+        return self.new_bytes >= FULL_BYTES
+
+
+class Direction:
+    """One direction of a link, and the record of all packets that were offered to it."""
+
+    def __init__(self, kbit: float, device: int) -> None:
+        self.bytes_per_s, self.device = kbit * 125, device
+        self.packets: list[Packet] = []
+        self.ip_bytes = 0
+        self.full_packets = 0
+        """Since `Shaper.await_transfer`."""
+        self.free_at = 0.0
+        self.in_flight: deque[tuple[float, bytes]] = deque()
+        self.next_sequence: dict[int, int] = {}
+        """The node's port -> the highest sequence number so far."""
+
+    def between(self, start: float, end: float) -> list[Packet]:
+        return [packet for packet in self.packets if start <= packet.sent_at <= end]
+
+
+class Shaper:
+    """Joins a namespace to the server's address, for as long as this process lives. A flapping link stays on until its first transfer begins."""
+
+    def __init__(self, namespace: str, address: str, link: Link) -> None:
+        self.link = link
+        self.connected_at: dict[int, float] = {}
+        """The node's port -> when that connection first carried payload."""
+        self.transfer_began_at: float | None = None
+        self._awaits_transfer = False
+        self._active_at: dict[int, float] = {}
+        self._forgotten: set[int] = set()
+        self._rng = random.Random(0)
+        server_device, node_device = _connect(namespace, address)
+        self.up, self.down = Direction(link.up_kbit, server_device), Direction(link.down_kbit, node_device)
+        self._reads = {node_device: self.up, server_device: self.down}
+        threading.Thread(target=self._run, name=f"shaper {namespace}", daemon=True).start()
+
+    @property
+    def ip_bytes(self) -> int:
+        """Bytes offered to the link in both directions, including those that it dropped."""
+        return self.up.ip_bytes + self.down.ip_bytes
+
+    def await_transfer(self) -> None:
+        """Set `transfer_began_at` when the next transfer begins, and let the first window of a flapping link start then."""
+        self.up.full_packets = self.down.full_packets = 0
+        self._awaits_transfer = True
+
+    def _is_off(self, at: float) -> bool:
+        return self.transfer_began_at is not None and self.link.is_off(at - self.transfer_began_at)
+
+    def _run(self) -> None:
+        while True:
+            now = time.monotonic()
+            for direction in (self.up, self.down):
+                while direction.in_flight and direction.in_flight[0][0] <= now:
+                    os.write(direction.device, direction.in_flight.popleft()[1])
+            due = [direction.in_flight[0][0] for direction in (self.up, self.down) if direction.in_flight]
+            timeout = max(0.0, min(due) - time.monotonic()) if due else None
+            for device in select.select(list(self._reads), [], [], timeout)[0]:
+                with contextlib.suppress(BlockingIOError):
+                    while True:
+                        self._take(self._reads[device], os.read(device, 2048), time.monotonic())
+
+    def _take(self, direction: Direction, data: bytes, now: float) -> None:
+        is_tcp = data[0] == 0x45 and data[9] == 6
+        if not is_tcp:
+            return
+        source, target, sequence = struct.unpack_from("!HHI", data, 20)
+        port = source if direction is self.up else target
+        if data[33] & _SYN:
+            direction.next_sequence[port], self._active_at[port] = (sequence + 1) % 2**32, now
+            self._forgotten.discard(port)
+        payload_bytes = len(data) - 20 - (data[32] >> 4) * 4
+        ahead = (sequence + payload_bytes - direction.next_sequence.get(port, sequence)) % 2**32
+        new_bytes = min(payload_bytes, ahead) if ahead < 2**31 else 0
+        if new_bytes:
+            direction.next_sequence[port] = (sequence + payload_bytes) % 2**32
+            self.connected_at.setdefault(port, now)
+
+        arrives_at = self._arrival(direction, len(data), now) if self._nat_passes(port, now) else None
+        if arrives_at is not None:
+            direction.in_flight.append((arrives_at, data))
+        packet = Packet(now, arrives_at, len(data), payload_bytes, new_bytes)
+        direction.packets.append(packet)
+        direction.ip_bytes += len(data)
+        direction.full_packets += packet.is_full
+        if self._awaits_transfer and direction.full_packets >= BULK_PACKETS:
+            self._awaits_transfer, self.transfer_began_at = False, now
+
+    def _nat_passes(self, port: int, now: float) -> bool:
+        if self.link.nat_idle_s and now - self._active_at.get(port, now) > self.link.nat_idle_s:
+            self._forgotten.add(port)
+        self._active_at[port] = now
+        return port not in self._forgotten
+
+    def _arrival(self, direction: Direction, size: int, now: float) -> float | None:
+        if self._is_off(now) or direction.free_at - now > QUEUE_S:
+            return None
+        direction.free_at = max(direction.free_at, now) + size / direction.bytes_per_s
+        arrives_at = direction.free_at + self.link.rtt_ms / 2000
+        return None if self._rng.random() < self.link.loss or self._is_off(arrives_at) else arrives_at
+
+
+def inside(namespace: str) -> tuple[str, ...]:
+    """Return the prefix of a command that runs in a namespace."""
+    return ("nsenter", f"--net=/run/netns/{namespace}")
+
+
+def _connect(namespace: str, address: str) -> tuple[int, int]:
+    """Route a namespace's traffic with the server through two new TUN devices, with Reno at both ends. Return the server's device and the node's."""
+    near, far = f"to-{namespace}", f"in-{namespace}"
+    devices = _tun(near), _tun(far)
+    commands = [] if Path("/run/netns", namespace).exists() else [f"netns add {namespace}"]
+    commands += [
+        f"link set {far} netns {namespace}",
+        f"link set {near} up",
+        f"route add {address}/32 dev {near} src {SERVER_ADDRESS} congctl reno",
+        f"-n {namespace} link set lo up",
+        f"-n {namespace} address add {address}/32 dev {far}",
+        f"-n {namespace} link set {far} up",
+        f"-n {namespace} route add {SERVER_ADDRESS}/32 dev {far} src {address} congctl reno",
+    ]
+    for command in commands:
+        subprocess.run(["ip", *command.split()], check=True)
+    return devices
+
+
+def _tun(name: str) -> int:
+    device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
+    fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH", name.encode(), _TUN_WITHOUT_HEADER))
+    return device
