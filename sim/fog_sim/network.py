@@ -10,16 +10,17 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from functools import partial
+from typing import Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_common.bus.base import BusEvent, Connected, Disconnected, Received, Will
+from fog_common.bus.base import BusEvent, Connected, Disconnected, LinkStats, Received, Will
 from fog_common.energy.model import Parts
 from fog_common.ids import CLOUD_SITE
 from fog_common.wire.topics import ALL_SITES, BULK
 from fog_sim.faults import KEEPALIVE_S, SLOW_LATENCY_S, SLOW_RATE_BYTES_S
-from fog_sim.kernel import Kernel
+from fog_sim.kernel import Action, Kernel
 from fog_sim.lane import Lane, Port
 from fog_sim.mobility import Mobility
 
@@ -74,6 +75,22 @@ def _packet(topic: str, payload: bytes, retained: bool = False) -> Packet:
     return Packet(Received(topic, payload, retained), len(payload) + len(topic) + 8, plane, stays)
 
 
+class Carrier(Protocol):
+    """Takes the place of a port's own lane, and follows each connection on it (fog_sim.bad_link)."""
+
+    def can_connect(self) -> bool: ...
+
+    def opened(self, connection: Connection) -> None: ...
+
+    def closed(self, connection: Connection) -> None: ...
+
+    def send(self, connection: Connection, packet: Packet, arrive: Action) -> None: ...
+
+    def receive(self, connection: Connection, packet: Packet, arrive: Action) -> None: ...
+
+    def stats(self, connection: Connection) -> LinkStats: ...
+
+
 class Connection:
     """One client of the simulated broker; the simulator's `Bus`."""
 
@@ -91,6 +108,12 @@ class Connection:
         self.open = False
         self.session = 0
         """Number of times that the connection came online."""
+
+    @property
+    def stats(self) -> LinkStats | None:
+        """What the connection has measured of its link; None unless a carrier has the link."""
+        carrier = self.broker.carriers.get(self.port)
+        return None if carrier is None else carrier.stats(self)
 
     def start(self) -> None:
         self.open = True
@@ -147,6 +170,7 @@ class SimBroker:
         self.lost = 0
         self.bridges: dict[str, Lane] = {}
         """site -> lane between its broker and the cloud's. Nodes of a site without one have uplinks of their own."""
+        self.carriers: dict[Port, Carrier] = {}
         self.severed: set[str] = set()
         """Sites that are cut off from the cloud, and go on inside."""
         self.bytes: dict[str, dict[str, int]] = {}
@@ -164,12 +188,15 @@ class SimBroker:
             if not connection.open or connection.online:
                 return
             away = not (self.up or connection.port.site in self.bridges)
-            if away or connection.port.cut or self.kernel.now < connection.port.dark_until:
+            carrier = self.carriers.get(connection.port)
+            if away or connection.port.cut or self.kernel.now < connection.port.dark_until or (carrier is not None and not carrier.can_connect()):
                 self.connect(connection, self._random.uniform(0.2, 2.0))
                 return
             connection.online = True
             connection.session += 1
             self.connections[connection] = None
+            if carrier is not None:
+                carrier.opened(connection)
             for filter_ in connection.filters:
                 self.subscribe(connection, filter_)
             connection.on_event(Connected())
@@ -194,7 +221,9 @@ class SimBroker:
             ends = topic.split("/")[5:7] if packet.plane in ("d2d", "to") else None
             packet = replace(packet, stays=ends is not None and self.mobility.carries(ends[1], ends[0], len(payload), self.kernel.now))
         lane, of_task = self._lane(port, packet), f"/{BULK}~" in topic
-        if qos == 0 and lane.link.loss and self._random.random() < lane.link.loss:
+        if lane is port and port in self.carriers:
+            self.carriers[port].send(sender, packet, partial(self._accept, sender, sender.session, packet, retain))
+        elif qos == 0 and lane.link.loss and self._random.random() < lane.link.loss:
             self.lost += 1
             lane.send(self.kernel, packet.size_bytes, lambda: None, sender.payer, of_task)
         else:
@@ -261,7 +290,11 @@ class SimBroker:
 
     def _deliver(self, connection: Connection, packet: Packet) -> None:
         arrive = partial(self._hand_over, connection, connection.session, packet.event)
-        self._lane(connection.port, packet).receive(self.kernel, packet.size_bytes, arrive, connection.payer)
+        port = connection.port
+        if (lane := self._lane(port, packet)) is port and port in self.carriers:
+            self.carriers[port].receive(connection, packet, arrive)
+        else:
+            lane.receive(self.kernel, packet.size_bytes, arrive, connection.payer)
 
     def _hand_over(self, connection: Connection, session: int, event: Received) -> None:
         """A message has passed its receiver's link."""
@@ -287,7 +320,13 @@ class SimBroker:
         self.connections.pop(connection, None)
         for filter_ in connection.filters:
             self.filters.discard(filter_, connection)
-        if with_will and was_online and self.up and connection.will is not None and connection.port.site not in self.severed:
+        if connection.port in self.carriers:
+            self.carriers[connection.port].closed(connection)
+        if with_will and was_online:
+            self.publish_will(connection)
+
+    def publish_will(self, connection: Connection) -> None:
+        if self.up and connection.will is not None and connection.port.site not in self.severed:
             will = connection.will
             self.kernel.after(0.0, lambda: self._route(_packet(will.topic, will.payload), will.retain))
 

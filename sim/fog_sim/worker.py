@@ -212,6 +212,7 @@ class SimWorker:
 
     def _bus_event(self, event: BusEvent) -> None:
         self._sense()
+        self._report_link()
         self.core.on_bus(self._now, event)
         self._perform()
 
@@ -224,7 +225,12 @@ class SimWorker:
             self._sensed = state
             host.on_nearby(self._now, mobility.contacts(self.home.name, self._now), (port.local or port).link.facts())
 
+    def _report_link(self) -> None:
+        if self.connection is not None and (stats := self.connection.stats) is not None:
+            self.core.on_link(stats)
+
     def _timer(self) -> None:
+        self._report_link()
         self.core.on_timer(self._now)
         self._perform()
 

@@ -32,7 +32,8 @@ Scenarios take turns: a star that drops late updates, one with a quorum that tak
 brokers of their own, once averaged upwards and once from neighbour to neighbour; peers on a ring without a server; sources of one model; rows that move; rows that are shared;
 a star and a tree that sample their clients; asynchronous rounds; stars that compress, whose nodes also lose disks; a Learner under each protocol.
 Four of these are also paused while the journal is lost (fog_sim.campaign.paused). A job that serves takes its turn too (fog_sim.campaign.serving),
-and so does one whose model is split (fog_sim.campaign.split).
+and so does one whose model is split (fog_sim.campaign.split). Jobs with larger models run behind thin and flapping links, with oracles of their own
+(fog_sim.campaign.bad_links).
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ from fog_coordinator.state.rules import Rules
 from fog_learning.core.backend import Backend
 from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile
-from fog_sim.campaign import serving, split
+from fog_sim.campaign import bad_links, serving, split
 from fog_sim.campaign.buffered import BufferBook, CodedBufferBook
 from fog_sim.campaign.carried import CarryBook
 from fog_sim.campaign.coded import CodedBook
@@ -415,7 +416,7 @@ SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[..., serving
     split.NAME: (split.split_schedule, split.SplitRun),
 }
 """Name -> (the schedule of a seed, its run), of the jobs that serve."""
-FAMILIES: Final = {
+FAMILIES: Final[dict[str, tuple[Scenario | bad_links.LinkScenario, ...]]] = {
     "learners": LEARNERS,
     "paused": LOST_PAUSES,
     "sites": SITES_FAMILY,
@@ -423,6 +424,7 @@ FAMILIES: Final = {
     "secure": SECURE,
     "private": PRIVATE,
     "mobile": MOBILE,
+    "bad-links": tuple(bad_links.SCENARIOS.values()),
 }
 REPEATABLE: Final = (
     STAR.name,
@@ -583,6 +585,17 @@ def serving_campaign(first: int, count: int, name: str = serving.NAME, sealed: b
     return outcomes
 
 
+def link_campaign(first: int, count: int, name: str, sealed: bool = False) -> list[Played]:
+    """`count` seeded schedules of bad links against one of `bad_links.SCENARIOS`."""
+    outcomes, scenario = [], bad_links.SCENARIOS[name]
+    for seed in range(first, first + count):
+        try:
+            outcomes.append(bad_links.play(seed, scenario, bad_links.conditions_of(scenario, seed), sealed))
+        except Exception as error:
+            outcomes.append(_crashed(seed, name, Schedule(), error))
+    return outcomes
+
+
 def _crashed(seed: int, scenario: str, schedule: Schedule, error: Exception) -> Played:
     """A machine or host that raises would end its worker: the worst of violations, and no reason to stop."""
     where = traceback.extract_tb(error.__traceback__)[-1]
@@ -594,6 +607,8 @@ def _batch(name: str, first: int, count: int, sealed: bool) -> list[Played]:
     """What one process plays at a time."""
     if name in SERVICES:
         return serving_campaign(first, count, name, sealed)
+    if name in bad_links.SCENARIOS:
+        return link_campaign(first, count, name, sealed)
     return campaign(first, count, scenarios=tuple(replace(scenario, sealed=sealed) for scenario in SCENARIOS if scenario.name == name))
 
 
@@ -625,7 +640,7 @@ def _summary(name: str, outcomes: list[Played]) -> str:
 
 def main(arguments: list[str] | None = None) -> int:
     """Print one JSON line per violation as it is found, then a line per scenario; 1 if there was a violation."""
-    names = [*(scenario.name for scenario in SCENARIOS), *SERVICES]
+    names = [*(scenario.name for scenario in SCENARIOS), *SERVICES, *bad_links.SCENARIOS]
     parser = argparse.ArgumentParser(prog="fog_sim.campaign.chaos", description=str(__doc__).splitlines()[0])
     parser.add_argument("--schedules", type=int, default=5000, help="number of schedules, shared equally by the scenarios")
     parser.add_argument("--first", type=int, default=0, help="seed of each scenario's first schedule")

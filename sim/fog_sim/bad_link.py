@@ -1,0 +1,233 @@
+"""A node's link that is thin, or goes on and off for ever, with the connections on it as TCP and the live bus treat them.
+
+Unlike a `Lane`, it carries a message segment by segment, and connections take turns, so a heartbeat does not wait behind a worker's model.
+An outage is a black hole. If it ends before either side gives a connection up, it only delays. Otherwise all that waits on that connection is
+lost, including the message that was partly sent.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import cycle
+from typing import Final
+
+from msgspec import Struct
+
+from fog_common.bus.base import BrokerConfig, LinkStats
+from fog_common.bus.keepalive import MAX_STUCK_S, MIN_STUCK_S, STALLED_READ_S, STUCK_ROUND_TRIPS
+from fog_common.bus.meter import RateEstimate
+from fog_sim.faults import KEEPALIVE_S
+from fog_sim.kernel import Action, Kernel, Timer
+from fog_sim.links import LinkModel
+from fog_sim.network import Connection, Packet, SimBroker
+
+SEGMENT_BYTES: Final = 4096
+"""What a connection sends in one turn."""
+HANDSHAKE_ROUND_TRIPS: Final = 5
+"""TCP, TLS, CONNECT and the subscriptions."""
+HANDSHAKE_BYTES: Final = 2500
+"""In each direction, mostly certificates."""
+PING_S: Final = BrokerConfig().keepalive_s
+
+
+class Cycle(Struct, frozen=True):
+    """The link is on for a while, and then off."""
+
+    on_s: float
+    off_s: float
+
+
+class LinkSchedule(Struct, frozen=True):
+    """A link's rates and outages."""
+
+    link: LinkModel
+    cycles: tuple[Cycle, ...] = ()
+    """They repeat for ever. Without any, the link stays on."""
+
+    @property
+    def handshake_s(self) -> float:
+        link = self.link
+        return HANDSHAKE_ROUND_TRIPS * 2 * link.latency_s + HANDSHAKE_BYTES / link.up_bytes_s + HANDSHAKE_BYTES / link.down_bytes_s
+
+    def outages(self) -> Iterator[tuple[float, float]]:
+        """Yield the start and the end of each outage, in seconds since the first cycle began."""
+        end = 0.0
+        for each in cycle(self.cycles):
+            start = end + each.on_s
+            end = start + each.off_s
+            yield start, end
+
+
+class _Message(Struct):
+    packet: Packet
+    arrive: Action
+    sent_bytes: int = 0
+
+
+class Direction:
+    """The uplink or the downlink: a queue for each connection, served in turns."""
+
+    def __init__(self, kernel: Kernel, bytes_per_s: float, latency_s: float) -> None:
+        self.on_carried: Callable[[Packet], None] = lambda packet: None
+        """Called for each message that has crossed whole."""
+        self._kernel, self._bytes_per_s, self._latency_s = kernel, bytes_per_s, latency_s
+        self._queues: dict[Connection, deque[_Message]] = {}
+        """None of them is empty, and the first has the turn."""
+        self._rates: dict[Connection, RateEstimate] = {}
+        self._segment: Timer | None = None
+        self._paused = False
+
+    def put(self, connection: Connection, packet: Packet, arrive: Action) -> None:
+        self._queues.setdefault(connection, deque()).append(_Message(packet, arrive))
+        self._start_segment()
+
+    def has_backlog(self, connection: Connection) -> bool:
+        return connection in self._queues
+
+    def measured_bytes_per_s(self, connection: Connection) -> float | None:
+        """The rate that the connection's bus has measured; None until it has had a backlog for long enough."""
+        return self._rates[connection].bytes_per_s if connection in self._rates else None
+
+    def discard(self, connection: Connection) -> None:
+        """Lose all that waits on a connection."""
+        if connection is next(iter(self._queues), None):
+            self._cancel_segment()
+        if self._queues.pop(connection, None) and connection in self._rates:
+            self._rates[connection].interrupt()
+        self._start_segment()
+
+    def pause(self) -> None:
+        self._paused = True
+        self._cancel_segment()
+
+    def resume(self) -> None:
+        self._paused = False
+        self._start_segment()
+
+    def _cancel_segment(self) -> None:
+        if self._segment is not None:
+            self._segment.cancel()
+            self._segment = None
+
+    def _start_segment(self) -> None:
+        if self._segment is None and self._queues and not self._paused:
+            connection, queue = next(iter(self._queues.items()))
+            size = min(SEGMENT_BYTES, queue[0].packet.size_bytes - queue[0].sent_bytes)
+            self._segment = self._kernel.after(size / self._bytes_per_s, partial(self._end_segment, connection, size))
+
+    def _end_segment(self, connection: Connection, size: int) -> None:
+        self._segment = None
+        queue, rate = self._queues.pop(connection), self._rates.setdefault(connection, RateEstimate())
+        rate.busy(size, size / self._bytes_per_s)
+        message = queue[0]
+        message.sent_bytes += size
+        if message.sent_bytes == message.packet.size_bytes:
+            queue.popleft()
+            self.on_carried(message.packet)
+            self._kernel.after(self._latency_s, message.arrive)
+        if queue:
+            self._queues[connection] = queue
+        else:
+            rate.idle(0, 0.0)
+        self._start_segment()
+
+
+class BadLink:
+    """Carries all that one node exchanges with the cloud's broker, once it is in `SimBroker.carriers`. It counts no joules."""
+
+    def __init__(self, broker: SimBroker, schedule: LinkSchedule) -> None:
+        self.schedule = schedule
+        link = schedule.link
+        self.up = Direction(broker.kernel, link.up_bytes_s, link.latency_s)
+        self.down = Direction(broker.kernel, link.down_bytes_s, link.latency_s)
+        self.outages: list[tuple[float, float]] = []
+        """(start, end) of those that have begun."""
+        self.breaks = 0
+        """Number of outages that have ended a connection."""
+        self._broker, self._kernel = broker, broker.kernel
+        self._rtt_s = 2 * link.latency_s
+        self._stuck_s = min(MAX_STUCK_S, max(MIN_STUCK_S, STUCK_ROUND_TRIPS * self._rtt_s))
+        self._off_until = self._last_break = 0.0
+        self._sent_at: dict[Connection, float] = {}
+        """Of each connection that is online."""
+        self._wills: dict[Connection, None] = {}
+        """Connections that the node has given up, and the broker has not."""
+
+    def start_flapping(self) -> None:
+        """Begin the first cycle now."""
+        began = self._kernel.now
+        self._plan((began + start, began + end) for start, end in self.schedule.outages())
+
+    # -- for the broker --------------------------------------------------------------------
+
+    def can_connect(self) -> bool:
+        return not self.outages or self._kernel.now >= self._off_until + self.schedule.handshake_s
+
+    def opened(self, connection: Connection) -> None:
+        self._publish_will(connection)
+        self._sent_at[connection] = self._kernel.now
+
+    def closed(self, connection: Connection) -> None:
+        self._sent_at.pop(connection, None)
+        self.up.discard(connection)
+        self.down.discard(connection)
+
+    def send(self, connection: Connection, packet: Packet, arrive: Action) -> None:
+        self._sent_at[connection] = self._kernel.now
+        self.up.put(connection, packet, arrive)
+        self._if_still_off(self._kernel.now + self._stuck_s, self._node_gives_up, connection)
+
+    def receive(self, connection: Connection, packet: Packet, arrive: Action) -> None:
+        self.down.put(connection, packet, arrive)
+
+    def stats(self, connection: Connection) -> LinkStats:
+        up, down = self.up.measured_bytes_per_s(connection), self.down.measured_bytes_per_s(connection)
+        return LinkStats(up_bytes_per_s=up, down_bytes_per_s=down, rtt_s=self._rtt_s, reconnections=max(0, connection.session - 1))
+
+    # -- outages ---------------------------------------------------------------------------
+
+    def _plan(self, outages: Iterator[tuple[float, float]]) -> None:
+        if (outage := next(outages, None)) is not None:
+            self._kernel.at(outage[0], partial(self._go_off, outage[1]))
+            self._kernel.at(outage[1], partial(self._go_on, outages))
+
+    def _go_off(self, until: float) -> None:
+        now, self._off_until = self._kernel.now, until
+        self.outages.append((now, until))
+        self.up.pause()
+        self.down.pause()
+        for connection, sent_at in self._sent_at.items():
+            if self.up.has_backlog(connection):
+                heard_at = unanswered_at = now
+            else:
+                heard_at = now - (now - sent_at) % PING_S
+                unanswered_at = min(heard_at + PING_S, now + STALLED_READ_S) if self.down.has_backlog(connection) else heard_at + PING_S
+            self._if_still_off(unanswered_at + self._stuck_s, self._node_gives_up, connection)
+            self._if_still_off(heard_at + KEEPALIVE_S, self._broker_gives_up, connection)
+
+    def _go_on(self, outages: Iterator[tuple[float, float]]) -> None:
+        self.up.resume()
+        self.down.resume()
+        self._plan(outages)
+
+    def _if_still_off(self, when: float, action: Callable[[Connection], None], connection: Connection) -> None:
+        if when < self._off_until:
+            self._kernel.at(when, partial(action, connection))
+
+    def _node_gives_up(self, connection: Connection) -> None:
+        if connection.online:
+            self.breaks += self._last_break != self._off_until
+            self._last_break = self._off_until
+            self._wills[connection] = None
+            self._broker.drop(connection, "no answer", with_will=False)
+
+    def _broker_gives_up(self, connection: Connection) -> None:
+        self._node_gives_up(connection)  # it would within seconds
+        self._publish_will(connection)
+
+    def _publish_will(self, connection: Connection) -> None:
+        if connection in self._wills:
+            del self._wills[connection]
+            self._broker.publish_will(connection)
