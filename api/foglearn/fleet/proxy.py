@@ -26,8 +26,9 @@ log = logging.getLogger(__name__)
 HOST: Final = "127.0.0.1"
 PIECE_BYTES: Final = 16 * 1024
 """Bytes read at a time, and so the largest piece that a slow link sends at once."""
-AHEAD_BYTES: Final = 256 * 1024
-"""Bytes that a link holds per direction of a connection before it stops reading, as a socket does."""
+SMALL_PIECE_BYTES: Final = 1024
+AHEAD_PIECES: Final = 16
+"""Pieces that a link holds per direction of a connection before it stops reading, as a socket does."""
 CONNECT_S: Final = 5.0
 RESET: Final = struct.pack("ii", 1, 0)
 """SO_LINGER that makes close() send RST."""
@@ -61,9 +62,12 @@ class Proxy:
             self._thread.join()
         self._loop.close()
 
-    def link(self, name: str, host: str, port: int) -> ProxyLink:
-        """A new link to host:port, which need not exist yet. OSError if no port can be opened."""
-        link = ProxyLink(self, name, host, port)
+    def link(self, name: str, host: str, port: int, small_buffers: bool = False) -> ProxyLink:
+        """A new link to host:port, which need not exist yet. OSError if no port can be opened.
+
+        small_buffers: the link takes only a few kB ahead of its rate, so that a backlog stays in the sender's socket, as on a real link.
+        """
+        link = ProxyLink(self, name, host, port, SMALL_PIECE_BYTES if small_buffers else PIECE_BYTES)
         self.call(link.start())
         self.links[name] = link
         return link
@@ -80,7 +84,7 @@ class Proxy:
 class ProxyLink:
     """One listening port and the connections through it. Made by Proxy.link."""
 
-    def __init__(self, proxy: Proxy, name: str, host: str, target: int) -> None:
+    def __init__(self, proxy: Proxy, name: str, host: str, target: int, piece_bytes: int = PIECE_BYTES) -> None:
         self.name, self.host, self.target = name, host, target
         self.port = 0
         self.up = ProxyLane()
@@ -92,6 +96,12 @@ class ProxyLink:
         self._pairs: dict[Pair, None] = {}
         self._server: asyncio.Server | None = None
         self._refusing = False
+        self._piece_bytes = piece_bytes
+        self._drop_at_bytes: int | None = None
+
+    @property
+    def is_black_hole(self) -> bool:
+        return not (self.up.passable.is_set() or self.down.passable.is_set())
 
     @property
     def connections(self) -> int:
@@ -99,12 +109,17 @@ class ProxyLink:
 
     # -- faults, from any thread ---------------------------------------------------------------
 
-    def shape(self, latency_s: float = 0.0, rate_bytes_s: float = 0.0) -> None:
-        """Set one-way latency and rate of both directions, until the next shape() or heal(); 0 = as fast as this machine."""
+    def shape(self, latency_s: float = 0.0, rate_bytes_s: float = 0.0, down_rate_bytes_s: float | None = None) -> None:
+        """Set one-way latency and rate of both directions, until the next shape() or heal(); 0 = as fast as this machine.
+
+        down_rate_bytes_s: another rate for the direction to the agent.
+        """
 
         def do() -> None:
             for lane in (self.up, self.down):
                 lane.latency_s, lane.rate_bytes_s = latency_s, rate_bytes_s
+            if down_rate_bytes_s is not None:
+                self.down.rate_bytes_s = down_rate_bytes_s
 
         self._do(do)
 
@@ -114,6 +129,14 @@ class ProxyLink:
         def do() -> None:
             self._refusing = True
             self._reset_all()
+
+        self._do(do)
+
+    def drop_after(self, size: int) -> None:
+        """Once so many more bytes have passed, in both directions together, reset all connections and become a black hole."""
+
+        def do() -> None:
+            self._drop_at_bytes = self.up.bytes + self.down.bytes + size
 
         self._do(do)
 
@@ -160,7 +183,9 @@ class ProxyLink:
     async def start(self) -> None:
         for lane in (self.up, self.down):
             lane.passable.set()
-        self._server = await asyncio.start_server(self._accept, HOST, 0, limit=PIECE_BYTES)
+        self._server = await asyncio.start_server(self._accept, HOST, 0, limit=self._piece_bytes)
+        if self._piece_bytes < PIECE_BYTES:
+            self._server.sockets[0].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 * self._piece_bytes)
         self.port = int(self._server.sockets[0].getsockname()[1])
 
     async def stop(self) -> None:
@@ -182,13 +207,19 @@ class ProxyLink:
         for lane in lanes:
             lane.passable.clear()
 
+    def _on_passed(self) -> None:
+        if self._drop_at_bytes is not None and self.up.bytes + self.down.bytes >= self._drop_at_bytes:
+            self._drop_at_bytes = None
+            self._hold(self.up, self.down)
+            self._reset_all()
+
     def _reset_all(self) -> None:
         for pair in list(self._pairs):
             pair.reset()
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.accepted += 1
-        pair = Pair(reader, writer)
+        pair = Pair(reader, writer, self._piece_bytes, self._on_passed)
         self._pairs[pair] = None
         try:
             if self._refusing:
@@ -196,7 +227,7 @@ class ProxyLink:
             await self.up.passable.wait()  # the kernel has answered the SYN already; then there is silence, as in a black hole
             if pair.dead:
                 return
-            target = asyncio.open_connection(self.host, self.target, limit=PIECE_BYTES)
+            target = asyncio.open_connection(self.host, self.target, limit=self._piece_bytes)
             pair.broker = await asyncio.wait_for(target, CONNECT_S)
             if pair.dead:  # a fault came during the connect
                 _abort(pair.broker[1])
@@ -232,8 +263,9 @@ class ProxyLane:
 class Pair:
     """A connection of an agent, and the proxy's own to the broker for it."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, piece_bytes: int, on_passed: Callable[[], None]) -> None:
         self.agent = (reader, writer)
+        self._piece_bytes, self._on_passed = piece_bytes, on_passed
         self.broker: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
         self.dead = False
         self.half = False
@@ -277,7 +309,7 @@ class Pair:
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, lane: ProxyLane) -> None:
         """Pass one direction on: read, wait for the lane, write; ends after the reader's end, once all bytes are delivered."""
         loop = asyncio.get_running_loop()
-        line: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(maxsize=max(1, AHEAD_BYTES // PIECE_BYTES))
+        line: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(maxsize=AHEAD_PIECES)
 
         async def deliver() -> None:
             while True:
@@ -291,10 +323,11 @@ class Pair:
                 if not self.half:  # with one end gone the other's bytes are lost
                     writer.write(piece)
                     await writer.drain()
+                self._on_passed()
 
         delivery = asyncio.ensure_future(deliver())
         try:
-            while piece := await reader.read(PIECE_BYTES):
+            while piece := await reader.read(self._piece_bytes):
                 await line.put((lane.due(len(piece), loop.time()), piece))
             await line.put((lane.due(0, loop.time()), b""))
             await delivery
