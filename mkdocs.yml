@@ -134,6 +134,7 @@ nav:
           - results/cluster.md
           - results/retraining.md
           - results/fault-tolerance.md
+          - results/links.md
           - results/serving.md
           - results/photo-costs.md
           - results/large-models.md

@@ -20,8 +20,10 @@ from bench.links.fleet import ROOT
 from bench.links.row import Row, table
 from bench.links.scenarios import RESULT, SCENARIOS
 from bench.peers import network
+from bench.peers.table import with_table
 from fog_common.program.logs import last_lines
 
+PAGE: Final = "docs/results/links.md"
 LIMIT_S: Final = 1800.0
 """A scenario has a shorter limit of its own; this one ends a scenario that hangs."""
 STAGGER_S: Final = 20.0
@@ -82,7 +84,14 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=f"any of {', '.join(SCENARIOS)} (default: all)")
     parser.add_argument("--jobs", type=int, default=11, help="scenarios that run at once, each with about 1 GB of memory (default: 11)")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep each scenario's logs, state and timeline in DIR/SCENARIO, which is replaced")
-    parser.add_argument("--results", type=Path, default=ROOT / "bench/results/links.json", help="file for the figures (default: %(default)s)")
+    parser.add_argument(
+        "--results",
+        type=Path,
+        default=ROOT / "bench/results/links.json",
+        help="file for the figures, in which other scenarios keep theirs (default: %(default)s)",
+    )
+    parser.add_argument("--stored", action="store_true", help="measure nothing; show the stored results")
+    parser.add_argument("--docs", action="store_true", help=f"also write the table of all stored results into {PAGE}")
     return parser
 
 
@@ -92,21 +101,34 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser().error(f"no scenario is called {unknown[0]}; there are {', '.join(SCENARIOS)}")
     if options.jobs < 1:
         parser().error(f"--jobs must be at least 1, got {options.jobs}")
-    refusal = network.refusal() if os.access("/dev/net/tun", os.R_OK | os.W_OK) else "no access to /dev/net/tun"
-    if refusal:
-        sys.stderr.write(f"cannot make the links ({refusal}): this needs Linux with util-linux and iproute2, and perhaps root\n")
-        return 2
+    try:
+        rows = msgspec.json.decode(options.results.read_bytes(), type=dict[str, Row]) if options.results.exists() else {}
+    except (OSError, msgspec.DecodeError) as error:
+        parser().error(f"cannot read the results in {options.results} ({error}); remove the file, or name another with --results")
 
-    names = [name for name in SCENARIOS if name in options.scenarios or not options.scenarios]
-    rows: dict[str, Row] = {}
-    options.results.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="links-", ignore_cleanup_errors=True) as scratch:
-        for name, row in measure(names, (options.keep or Path(scratch)).resolve(), options.jobs):
-            rows[name] = row
-            sys.stderr.write(f"{row.markdown(name)}\n")
-            options.results.write_bytes(msgspec.json.format(msgspec.json.encode(rows)))
-    sys.stdout.write(f"\n{table((name, rows[name]) for name in names)}\n")
-    return int(any(row.missed for row in rows.values()))
+    names = options.scenarios or list(SCENARIOS)
+    if not options.stored:
+        refusal = network.refusal() if os.access("/dev/net/tun", os.R_OK | os.W_OK) else "no access to /dev/net/tun"
+        if refusal:
+            sys.stderr.write(f"cannot make the links ({refusal}): this needs Linux with util-linux and iproute2, and perhaps root\n")
+            return 2
+        options.results.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(prefix="links-", ignore_cleanup_errors=True) as scratch:
+            for name, row in measure(list(dict.fromkeys(names)), (options.keep or Path(scratch)).resolve(), options.jobs):
+                rows[name] = row
+                sys.stderr.write(f"{row.markdown(name)}\n")
+                options.results.write_bytes(msgspec.json.format(msgspec.json.encode(rows)))
+
+    stored = {name: rows[name] for name in SCENARIOS if name in rows}
+    shown = {name: row for name, row in stored.items() if name in names}
+    if not shown:
+        sys.stderr.write(f"{options.results} has no such results: run make bench-links\n")
+        return 1
+    sys.stdout.write(f"\n{table(shown)}\n")
+    if options.docs:
+        page = ROOT / PAGE
+        page.write_text(with_table(page.read_text(encoding="utf-8"), table(stored), "bench-links"), encoding="utf-8")
+    return int(any(row.missed for row in shown.values()))
 
 
 if __name__ == "__main__":

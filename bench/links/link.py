@@ -5,6 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+MONTH_S: Final = 30 * 86_400
+"""The period of a bill."""
+
 
 @dataclass(frozen=True)
 class Link:

@@ -33,7 +33,7 @@ class Round:
         transfers: The bytes of each parameter that must cross the link, for each transfer in turn: down, up, down, and so on.
         trainers: Further nodes with data, each behind LTE.
         heads: Nodes of the tier fog, each behind LTE.
-        rounds: The measurement ends with this many rounds that have the updates of all nodes.
+        rounds: The job's rounds. Each must have the updates of all nodes.
     """
 
     link: Link
@@ -147,7 +147,7 @@ def _beside_plain_copy(spec: Round, fleet: ShapedFleet) -> tuple[Outcome, Traffi
 
 
 def _train(spec: Round, fleet: ShapedFleet) -> Outcome:
-    """Run the job until enough rounds have the updates of all nodes, the job ends, or the time is over."""
+    """Run the job until it ends or the time is over."""
     shaper, submitted_at = fleet.shapers[NODE], time.monotonic()
     shaper.await_transfer()
     fleet.api.submit(spec.job_file())
@@ -163,11 +163,11 @@ def _train(spec: Round, fleet: ShapedFleet) -> Outcome:
         status = fleet.client.ask(ReadJob(JOB, 0))
         if not status.sealed:
             raise Failed("the job is not sealed")
-        if sum(closed.updates > len(spec.trainers) for closed in status.history) >= spec.rounds:
-            failure = None
-        elif status.state in ENDED:
-            failure = f"{status.state} without the node's update"
-        return failure is None or status.state in ENDED
+        if status.state not in ENDED:
+            return False
+        full_rounds = sum(closed.updates > len(spec.trainers) for closed in status.history)
+        failure = None if full_rounds == spec.rounds else f"{status.state} without the node's update"
+        return True
 
     with contextlib.suppress(TimeoutError):
         fleet.wait("the round", is_over, spec.limit_s)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
@@ -28,5 +28,5 @@ def missed(bounds: dict[str, bool]) -> list[str]:
     return [bound for bound, holds in bounds.items() if not holds]
 
 
-def table(rows: Iterable[tuple[str, Row]]) -> str:
-    return "\n".join([HEADER, *(row.markdown(scenario) for scenario, row in rows)])
+def table(rows: Mapping[str, Row]) -> str:
+    return "\n".join([HEADER, *(row.markdown(scenario) for scenario, row in rows.items())])

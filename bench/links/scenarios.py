@@ -29,8 +29,9 @@ class Scenario(NamedTuple):
 
 _TREE: Final = {"method": {"name": "fog", "mode": "vertical", "local_steps": 1}, "topology": {"parents": {NODE: "gate"}}}
 _GOSSIP: Final = {"method": {"name": "gossip", "local_steps": 1}}
+"""A peer receives its neighbour's model and sends its own. Then it sends their mix for the result."""
 _COMPRESSED: Final = {"compression": {"up": {"quantize": 8}}}
-_MANY_ROUNDS: Final = {"train": {"rounds": 100, "batch_size": 8, "lr": 0.05}}
+"""With compression the nodes make the first model from the seed, so it takes a second round to send one down."""
 
 SCENARIOS: Final = {
     "lte": Scenario(1, partial(rate, Round(LTE, 120))),
@@ -41,9 +42,9 @@ SCENARIOS: Final = {
     "flap-25mb": Scenario(18, partial(flap, Round(FLAP, 1130, hidden=(2500, 2425)))),
     "flap-5min": Scenario(11, partial(flap, Round(replace(FLAP, on_s=10, off_s=300), 960, hidden=(600, 590)))),
     "flap-tree": Scenario(4, partial(flap, Round(FLAP, 290, job=_TREE, heads=("gate",)))),
-    "flap-gossip": Scenario(5, partial(flap, Round(FLAP, 410, job=_GOSSIP, trainers=("pi-2",)))),
-    "flap-compressed": Scenario(5, partial(flap, Round(FLAP, 410, hidden=(1700, 1690), job=_COMPRESSED, transfers=(4, 1, 1, 1), rounds=2))),
-    "flap-among": Scenario(5, partial(flap, Round(FLAP, 290, job=_MANY_ROUNDS, trainers=("pi-2", "pi-3")))),
+    "flap-gossip": Scenario(5, partial(flap, Round(FLAP, 410, job=_GOSSIP, transfers=(4, 4, 0, 4), trainers=("pi-2",)))),
+    "flap-compressed": Scenario(5, partial(flap, Round(FLAP, 410, hidden=(1700, 1690), job=_COMPRESSED, transfers=(0, 1, 1, 1), rounds=2))),
+    "flap-among": Scenario(5, partial(flap, Round(FLAP, 290, trainers=("pi-2", "pi-3")))),
     "idle": Scenario(16, partial(bill, 200, serves=False, metered=False)),
     "serving": Scenario(17, partial(bill, 400, serves=True, metered=False)),
     "idle-metered": Scenario(16, partial(bill, 30, serves=False, metered=True)),

@@ -12,14 +12,13 @@ import numpy as np
 
 from bench.links import local_requests
 from bench.links.fleet import NODE, START_S, ShapedFleet
-from bench.links.link import LTE
+from bench.links.link import LTE, MONTH_S
 from bench.links.row import Row, missed
 from bench.links.shaper import inside
 from fog_common.errors import TimedOut
 from fog_common.wire.api.verbs import ReadNode
 
 MODEL: Final = "digits"
-MONTH_S: Final = 30 * 86_400
 SETTLE_S: Final = 60.0
 BILL_S: Final = 900.0
 COUNT_TOLERANCE: Final = 0.1

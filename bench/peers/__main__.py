@@ -7,6 +7,7 @@ import os
 import shlex
 import signal
 import sys
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
@@ -14,17 +15,21 @@ from pathlib import Path
 from typing import Final
 
 from bench.peers import environments, network, workloads
+from bench.peers.bad_links import LINKS
 from bench.peers.deployment import Failed
 from bench.peers.parts import PARTS
 from bench.peers.results import Result, latest
 from bench.peers.systems import OURS, SYSTEMS
-from bench.peers.table import table, with_table
+from bench.peers.table import TABLES, table, with_table
 from bench.peers.trial import ROOT, Trial
 from fog_learning.data import DataError
 
 PAGE: Final = "docs/results/flower-and-flare.md"
 JOBS: Final = (("rounds", "kill"), ("mnist",), ("large",))
 """The parts that share a deployment and its job."""
+ALL_PARTS: Final = [*PARTS, *LINKS]
+STAGGER_S: Final = 20.0
+"""Time between the starts of trials that run side by side."""
 
 
 def turns(parts: Sequence[str], systems: Sequence[str], repeats: int) -> Iterator[tuple[int, tuple[str, ...], str]]:
@@ -37,10 +42,10 @@ def turns(parts: Sequence[str], systems: Sequence[str], repeats: int) -> Iterato
 
 def parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m bench.peers", description=__doc__)
-    parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS), help="measure only these parts; the others keep their results")
+    parser.add_argument("--only", nargs="+", choices=ALL_PARTS, default=ALL_PARTS, help="measure only these parts; the others keep their results")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), help="measure only these systems")
     parser.add_argument("--repeats", type=_count, default=1, help="runs of each measurement (default: 1)")
-    parser.add_argument("--nodes", type=_count, default=4, help="nodes that train (default: 4)")
+    parser.add_argument("--nodes", type=_count, default=4, help="nodes that train, except behind bad links (default: 4)")
     parser.add_argument("--envs", type=Path, default=ROOT / ".peers", help="folder for environments and the daemons' state (default: .peers)")
     parser.add_argument(
         "--results", type=Path, default=ROOT / "bench/results/peers", help="folder for results and logs (default: bench/results/peers)"
@@ -80,20 +85,35 @@ def measure(options: argparse.Namespace) -> bool:
             systems.remove(peer)
     succeeded = set(systems) == set(options.systems)
     began, cores = datetime.now(UTC).strftime("%Y-%m-%dT%H%M%S"), len(os.sched_getaffinity(0))
-    for repeat, chosen, system in turns(parts, systems, options.repeats):
+    finished: list[Trial] = []
+
+    def run(repeat: int, chosen: tuple[str, ...], system: str, nodes: int) -> None:
         environment = Path(sys.prefix) if system == OURS else envs / system
         version = environments.version(environment, SYSTEMS[system].package)
-        blank = Result(system=system, version=version, began=began, command=command(options), cores=cores, nodes=options.nodes, repeat=repeat)
+        blank = Result(system=system, version=version, began=began, command=command(options), cores=cores, nodes=nodes, repeat=repeat)
         trial, began_at = Trial(blank, chosen, str(environment), str(results)), time.monotonic()
         _say(f"{system}: {', '.join(chosen)} (run {repeat + 1} of {options.repeats})")
         try:
             trial.run(envs)
-            _say(f"  took {time.monotonic() - began_at:.0f} s")
+            _say(f"  {system}: {', '.join(chosen)} took {time.monotonic() - began_at:.0f} s")
+            finished.append(trial)
         except Failed as error:
-            _say(f"  failed: {error}")
+            _say(f"  {system}: {', '.join(chosen)} failed: {error}")
             trial.fail(str(error))
-            succeeded = False
-    return succeeded
+
+    trials = list(turns(parts, systems, options.repeats))
+    for repeat, chosen, system in trials:
+        run(repeat, chosen, system, options.nodes)
+    # Behind a bad link the systems mostly wait, so those trials run side by side.
+    link_trials = [((part,), system) for part in reversed(LINKS) if part in parts for system in systems]
+    for repeat in range(options.repeats):
+        threads = [threading.Thread(target=run, args=(repeat, *trial, 1), daemon=True) for trial in link_trials]
+        for thread in threads:
+            thread.start()
+            time.sleep(STAGGER_S)
+        for thread in threads:
+            thread.join()
+    return succeeded and len(finished) == len(trials) + options.repeats * len(link_trials)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -102,14 +122,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _say(f"cannot make namespaces ({reason}): this needs Linux with util-linux and iproute2, and root if user namespaces are restricted")
         return 2
     succeeded = options.stored or measure(options)
-    if not (results := latest(options.results, options.nodes)):
+    texts = {}
+    for place, rows in TABLES.items():
+        parts = {row.part for row in rows}
+        stored = latest(options.results, 1 if parts == set(LINKS) else options.nodes)
+        if results := [result for result in stored if result.part in parts]:
+            texts[place] = table(results, rows)
+    if not texts:
         _say(f"{options.results} has no results for {options.nodes} nodes: run make bench-peers")
         return 1
-    text = table(results)
-    sys.stdout.write(f"{text}\n")
-    if options.docs:
-        page = ROOT / PAGE
-        page.write_text(with_table(page.read_text(encoding="utf-8"), text), encoding="utf-8")
+    for place, text in texts.items():
+        sys.stdout.write(f"{text}\n\n")
+        if options.docs:
+            page = ROOT / PAGE
+            page.write_text(with_table(page.read_text(encoding="utf-8"), text, place), encoding="utf-8")
     return 0 if succeeded else 1
 
 

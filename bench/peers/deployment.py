@@ -52,6 +52,10 @@ class Deployment:
     def logged(self, name: str, text: str) -> bool:
         return text in self._log(name).read_text(errors="replace")
 
+    def has_ended(self, machine: str) -> bool:
+        """Whether one of a machine's daemons has ended."""
+        return any(daemon.poll() is not None for daemon in self._machines[machine].values())
+
     def wait(self, what: str, holds: Callable[[], bool], limit_s: float = LIMIT_S) -> None:
         """Wait for a condition. TimeoutError after the limit, Failed if a daemon ends."""
         until = time.monotonic() + limit_s

@@ -11,9 +11,6 @@ from bench.peers.results import Result
 from bench.peers.systems import OURS, SYSTEMS
 from bench.peers.workloads import MNIST_ROUNDS, MNIST_TARGET
 
-BEGIN: Final = "<!-- bench-peers: begin -->"
-END: Final = "<!-- bench-peers: end -->"
-
 
 class Row(NamedTuple):
     part: str
@@ -41,6 +38,15 @@ ROWS: Final = (
     Row("large", "node_mb", "… peak memory of a node", "MB"),
     Row("large", "server_mb", "… peak memory of the server side", "MB"),
 )
+LINK_ROWS: Final = (
+    Row("flap", "round_s", "`flap`, a round of 4 MB each way: time", "s"),
+    Row("flap", "round_mb", "… bytes on the link", "MB"),
+    Row("thin", "round_s", "`thin`, a round of 1 MB each way: time", "s"),
+    Row("thin", "round_mb", "… bytes on the link", "MB"),
+    Row("idle", "month_mb", "an idle node in 30 days", "MB"),
+)
+TABLES: Final = {"bench-peers": ROWS, "bench-peers-links": LINK_ROWS}
+"""The rows of each table, by the name of its place in the docs."""
 
 
 class Cell(NamedTuple):
@@ -49,11 +55,11 @@ class Cell(NamedTuple):
     """Less is better; infinite if the system did not achieve the figure, None if that is unknown."""
 
 
-def table(results: Sequence[Result]) -> str:
+def table(results: Sequence[Result], rows: Sequence[Row] = ROWS) -> str:
     """The results with their commands and versions. The last column names each peer whose printed figure is better than ours."""
     heads = [f"{system.title} {_distinct(each.version for each in results if each.system == name)}".strip() for name, system in SYSTEMS.items()]
     lines = [["", *heads, f"ahead of {OURS}"], ["---"] * (len(SYSTEMS) + 2)]
-    for row in ROWS:
+    for row in rows:
         cells = {name: _cell(row, [each for each in results if (each.system, each.part) == (name, row.part)]) for name in SYSTEMS}
         lines.append([row.title, *(cell.text for cell in cells.values()), _ahead(cells)])
     repeats = "Figures are medians, with the minimum and maximum in brackets" if any(each.repeat for each in results) else "One run each"
@@ -64,13 +70,14 @@ def table(results: Sequence[Result]) -> str:
     return "\n".join([caption, "", *(f"| {' | '.join(line)} |" for line in lines)])
 
 
-def with_table(page: str, text: str) -> str:
-    """The page with the text between its markers. ValueError if they are missing."""
-    before, _, rest = page.partition(BEGIN)
-    _, end, after = rest.partition(END)
-    if not end:
-        raise ValueError(f"no place for the table: add the lines {BEGIN} and {END}")
-    return f"{before}{BEGIN}\n{text}\n\n{END}{after}"
+def with_table(page: str, text: str, place: str = "bench-peers") -> str:
+    """The page with the text between the markers of that place. ValueError if they are missing."""
+    begin, end = f"<!-- {place}: begin -->", f"<!-- {place}: end -->"
+    before, _, rest = page.partition(begin)
+    _, found, after = rest.partition(end)
+    if not found:
+        raise ValueError(f"no place for the table: add the lines {begin} and {end}")
+    return f"{before}{begin}\n{text}\n\n{end}{after}"
 
 
 def _cell(row: Row, repeats: Sequence[Result]) -> Cell:

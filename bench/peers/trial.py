@@ -16,13 +16,15 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from bench.peers import workloads
-from bench.peers.apps.workload import WORKLOAD_VARIABLE
+from bench.links.shaper import Shaper
+from bench.peers import bad_links, workloads
+from bench.peers.apps.workload import WORKLOAD_VARIABLE, Workload
 from bench.peers.deployment import Deployment, Failed
-from bench.peers.network import isolated
+from bench.peers.network import NODES_ADDRESS, isolated
 from bench.peers.parts import PARTS
 from bench.peers.results import Result
 from bench.peers.systems import SYSTEMS
+from bench.peers.systems.base import System
 from fog_common.program.logs import last_lines
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -71,8 +73,7 @@ class Trial(msgspec.Struct, frozen=True):
                 result.store(Path(self.results))
 
 
-def _measure(trial: Trial, folder: Path) -> None:
-    workload = {"mnist": workloads.mnist, "large": workloads.large_rounds}.get(trial.parts[0], workloads.bare_rounds)(folder, trial.blank.nodes)
+def _deploy(trial: Trial, folder: Path, workload: Workload) -> System:
     variables = VARIABLES | {
         "PATH": f"{trial.environment}/bin:{os.environ['PATH']}",
         "PYTHONPATH": str(ROOT),
@@ -83,6 +84,23 @@ def _measure(trial: Trial, folder: Path) -> None:
     system = SYSTEMS[trial.blank.system](Deployment(folder, trial.logs, variables), workload)
     system.deploy()
     time.sleep(SETTLE_S)
+    return system
+
+
+def _measure_behind_link(trial: Trial, folder: Path) -> None:
+    (part,) = trial.parts
+    shaper = Shaper("nodes", NODES_ADDRESS, bad_links.LINKS[part])
+    system = _deploy(trial, folder, workloads.one_round(folder, [500, 430] if part == "thin" else [1000, 930]))
+    figures, note = (bad_links.idle_bill if part == "idle" else bad_links.one_round)(system, shaper)
+    replace(trial.blank, part=part, encryption=system.encryption(), figures=figures, note=note).store(Path(trial.results))
+
+
+def _measure(trial: Trial, folder: Path) -> None:
+    if trial.parts[0] in bad_links.LINKS:
+        _measure_behind_link(trial, folder)
+        return
+    workload = {"mnist": workloads.mnist, "large": workloads.large_rounds}.get(trial.parts[0], workloads.bare_rounds)(folder, trial.blank.nodes)
+    system = _deploy(trial, folder, workload)
     if trial.parts == ("kill",):
         system.submit()
         system.deployment.wait("round 1", lambda: system.closed_rounds() > 0)

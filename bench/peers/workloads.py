@@ -40,6 +40,11 @@ def large_rounds(folder: Path, nodes: int) -> Workload:
     )
 
 
+def one_round(folder: Path, hidden: list[int]) -> Workload:
+    """A single round of one node, for a bad link."""
+    return _write(Workload(str(folder), 1, 1, [1, 8, 8], hidden, 10, 1, 1, lr=0.001, shift=0.0, divide=16.0, polls_fast=False), dataset("digits"))
+
+
 def mnist(folder: Path, nodes: int) -> Workload:
     """One epoch in each round."""
     data, batch_size = dataset("mnist"), 50

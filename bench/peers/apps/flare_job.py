@@ -13,6 +13,7 @@ from bench.peers.apps.workload import Workload
 
 POLL_S: Final = 0.2
 """In place of the defaults, 2 s between a client's requests and 0.5 s between the server's checks, which would be most of a round."""
+DEFAULT_CHECK_S: Final = 0.5
 
 if __name__ == "__main__":
     workload = Workload.from_environment()
@@ -23,12 +24,13 @@ if __name__ == "__main__":
             num_clients=workload.nodes,
             num_rounds=workload.rounds,
             persistor_id=persistor,
-            task_check_period=POLL_S,
+            task_check_period=POLL_S if workload.polls_fast else DEFAULT_CHECK_S,
             enable_tensor_disk_offload=workload.streams,
             memory_gc_rounds=int(workload.streams),
         )
     )
-    job.to_server({"server": {"task_request_interval": POLL_S}})
+    if workload.polls_fast:
+        job.to_server({"server": {"task_request_interval": POLL_S}})
     framework, exchanged = (FrameworkType.PYTORCH, ExchangeFormat.PYTORCH) if workload.streams else (FrameworkType.NUMPY, ExchangeFormat.NUMPY)
     job.to_clients(
         ScriptRunner(

@@ -33,6 +33,8 @@ class Workload:
     divide: float
     streams: bool = False
     """FLARE streams tensors and offloads updates to its disk. It does so only for torch's tensors."""
+    polls_fast: bool = True
+    """FLARE's client asks for tasks more often than by default."""
 
     @classmethod
     def from_environment(cls) -> Workload:

@@ -44,6 +44,7 @@ def job_file(workload: Workload) -> dict[str, Any]:
 class Foglearn(System):
     title = package = "foglearn"
     enrolment_ports = (PORT + 1,)
+    _submitted = False
     _closed = 0
     _last_round = 0
 
@@ -63,6 +64,8 @@ class Foglearn(System):
         return self.folder / "ca.crt"
 
     def encryption(self) -> str:
+        if not self._submitted:
+            return super().encryption()
         if not self._client.ask(ReadJob(JOB, self._last_round)).sealed:
             raise Failed("the job is not sealed")
         return f"{super().encryption()}, sealed"
@@ -85,6 +88,7 @@ class Foglearn(System):
 
     def submit(self) -> None:
         self.deployment.run("submit", "fogctl", "submit", "job.yaml", "--config", OPERATOR)
+        self._submitted = True
 
     def job_state(self) -> str:
         return self._client.ask(ReadJob(JOB, self._last_round)).state

@@ -1,0 +1,46 @@
+"""The parts with one node behind a bad link: a round on `flap` and on `thin`, and the bill of an idle node."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from bench.links.link import FLAP, LTE, MONTH_S, THIN
+from bench.links.shaper import Shaper
+from bench.peers.deployment import Failed
+from bench.peers.parts import Outcome
+from bench.peers.systems.base import System
+
+LINKS: Final = {"flap": FLAP, "thin": THIN, "idle": LTE}
+ROUND_LIMIT_S: Final = 420.0
+SETTLE_S: Final = 60.0
+IDLE_S: Final = 600.0
+
+
+def one_round(system: System, shaper: Shaper) -> Outcome:
+    """The time from the start of the first transfer to the end of the round, and the IP bytes since the submit."""
+    bytes_before = shaper.ip_bytes
+    shaper.await_transfer()
+    system.submit()
+    system.deployment.wait("the first transfer", lambda: shaper.transfer_began_at is not None)
+    began_at = time.monotonic()
+    try:
+        system.deployment.wait("round 1", lambda: system.closed_rounds() > 0, ROUND_LIMIT_S)
+    except TimeoutError:
+        return Outcome({}, f"no round in {ROUND_LIMIT_S / 60:.0f} minutes and {(shaper.ip_bytes - bytes_before) / 1e6:.1f} MB")
+    except Failed:
+        if not system.deployment.has_ended(system.nodes[0]):
+            raise
+        return Outcome({}, f"the node's daemon ended after {time.monotonic() - began_at:.0f} s")
+    return Outcome({"round_s": time.monotonic() - began_at, "round_mb": (shaper.ip_bytes - bytes_before) / 1e6})
+
+
+def idle_bill(system: System, shaper: Shaper) -> Outcome:
+    """The IP bytes of a node without a job, scaled to 30 days."""
+    time.sleep(SETTLE_S)
+    bytes_before = shaper.ip_bytes
+    time.sleep(IDLE_S)
+    month_mb = (shaper.ip_bytes - bytes_before) / IDLE_S * MONTH_S / 1e6
+    if system.deployment.has_ended(system.nodes[0]):
+        raise Failed("the node's daemon has ended")
+    return Outcome({"month_mb": month_mb})
