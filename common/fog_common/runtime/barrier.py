@@ -209,7 +209,7 @@ class Barrier:
     def acked(self, now: float, key: Any, node: str) -> None:
         """A letter of this host has arrived at `node`; a copy is on the node's disk."""
         hosted = self._hosted
-        self._settled(now, key, node)
+        self._settled(now, key, node, accepted=True)
         if (copy := hosted.copies.acked(key, node)) is not None:
             hosted.troubles.pop(copy[0], None)
             if copy[0] == hosted.table.root:
@@ -226,7 +226,7 @@ class Barrier:
     def refused(self, now: float, key: Any, node: str, reason: str) -> None:
         """The host of `node` will never take the letter with this key."""
         self._hosted.mail.acks.forget(key)
-        self._settled(now, key, node)
+        self._settled(now, key, node, accepted=False)
         if reason == NO_BASE and self._hosted.copies.unread(key):
             self._send_copies(now)
         elif task := self._hosted.copies.refused(self._hosted.table, key, node):
@@ -247,10 +247,12 @@ class Barrier:
         if task == hosted.table.root and (newest := hosted.shelf.newest(task)) is not None:
             self._announce(now, newest.label)
 
-    def _settled(self, now: float, key: Any, node: str) -> None:
+    def _settled(self, now: float, key: Any, node: str, accepted: bool) -> None:
         """The node has taken a letter, or never will: the next message of the spool may leave."""
         match self._hosted.mail.acked(now, key, node):
-            case (name, Send(to, keep=int())) if name in self._hosted.tasks:
+            case (name, Send(to, keep=int()) as send) if name in self._hosted.tasks:
+                if accepted:
+                    self._outbound.delivered(name, send, node)
                 self._outbound.advance(now, self._hosted.tasks[name], to)
 
     def _announce(self, now: float, label: int) -> None:

@@ -34,7 +34,7 @@ from fog_common.runtime.consent_gate import MayMove, RowGate
 from fog_common.runtime.delta_replicas import NO_BASE
 from fog_common.runtime.effects import Compute, Effect, Persist, Raised
 from fog_common.runtime.faults import Faults
-from fog_common.runtime.host_state import HostState
+from fog_common.runtime.host_state import AGAIN, HostState
 from fog_common.runtime.inbound import Inbound
 from fog_common.runtime.machine import Blob, Failed, Machine, Nearby, Numbers, Peer, Ran, Ref, Woke
 from fog_common.runtime.outbound import Outbound
@@ -116,8 +116,6 @@ def _end_op(hosted: HostState, compute: Compute, event: Ran | Failed) -> None:
     hosted.post(compute.task, event)
 
 
-AGAIN: Final = frozenset({"not_placed", "no_such_task"})
-"""Refusals after which a task's letter is sent again: the two hosts have different tables."""
 OUTDATED: Final = frozenset({"stale_view", "dead_incarnation", "repeated"})
 """Refusals that a newer table, or a newer letter, makes good."""
 REFUSALS: Final = AGAIN | OUTDATED | {"wrong_role", "no_consent", "faulty", "malformed", "wrong_hash", "too_large", NO_BASE}

@@ -16,6 +16,7 @@ from fog_common.runtime.fetches import Fetches
 from fog_common.runtime.machine import Delivered, Event, Machine, Peer, RoundRecord
 from fog_common.runtime.outbox import Outbox
 from fog_common.runtime.placement_table import Table
+from fog_common.runtime.recent_blobs import RecentBlobs
 from fog_common.runtime.refs import Refs
 from fog_common.runtime.replication import Replication
 from fog_common.runtime.sessions import IngressSessions
@@ -119,6 +120,10 @@ class Parked:
         return len(self._letters)
 
 
+AGAIN: Final = frozenset({"not_placed", "no_such_task"})
+"""Refusals after which a task's letter is sent again: the two hosts have different tables."""
+
+
 class HostState:
     """The shared state of a host, made by `Host`."""
 
@@ -149,6 +154,7 @@ class HostState:
         "persisting",
         "program",
         "queue",
+        "recent",
         "refs",
         "replica_letters",
         "rewinds",
@@ -210,6 +216,7 @@ class HostState:
         """Records on their way to the disk, oldest first. A task may save one label several times."""
         self.undone: list[Record] = []
         """Saves on their way to the disk that a Rewind has undone."""
+        self.recent = RecentBlobs()
         self.foreseen: dict[str, set[str]] = {}
         """Task whose Saves are copied here -> blobs of its newest letter with any. They stay in memory: its next copy probably names them."""
         self.replica_letters: dict[tuple[str, int], Letter] = {}
@@ -351,7 +358,7 @@ class HostState:
     def refuse(self, letter: Letter, reason: str, said: str = "") -> None:
         """reason: one of a few words, by which refusals are counted; said: what the sender is told instead, for a person."""
         self.count(f"rejected_{reason}_total")
-        self.endpoint.refuse(letter, said or reason)
+        self.endpoint.refuse(letter, said or reason, comes_again=reason in AGAIN)
 
     # -- for debugging ---------------------------------------------------------------------
 

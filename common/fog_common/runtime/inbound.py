@@ -26,7 +26,7 @@ from fog_common.runtime.checkpoints import Record
 from fog_common.runtime.delta_replicas import NO_BASE, unpacked
 from fog_common.runtime.effects import HOST, Fetch, Missing, Replica, Tidings, decode_host_message
 from fog_common.runtime.host_state import HostState
-from fog_common.runtime.machine import Blob, Delivered, Frequent
+from fog_common.runtime.machine import Blob, Delivered, Frequent, RowMessage
 from fog_common.runtime.outbox import Key
 from fog_common.runtime.placing import Placer
 from fog_common.runtime.ref_traversal import refs_in
@@ -119,6 +119,8 @@ class Inbound:
             hosted.refuse(letter, "no_consent")
             return
         hosted.endpoint.accept(letter, at_once=not isinstance(message, Frequent))
+        if content.blobs and role and not isinstance(message, RowMessage):
+            hosted.recent.add(content.sender, content.blobs, hosted.endpoint.link_is_slow)
         if content.blobs and hosted.table.keeps(content.sender):
             hosted.foreseen[content.sender] = {meta.digest for meta in content.blobs}
         for target in targets:

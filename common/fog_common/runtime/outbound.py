@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
+from typing import Final
+
 import msgspec
 from msgspec import UNSET
 
@@ -10,19 +13,22 @@ from fog_common.runtime.effects import RESULT, Result
 from fog_common.runtime.host_state import HostState
 from fog_common.runtime.machine import Blob, Cast, Delivered, Finish, Peer, RowMessage, Send, Started
 from fog_common.runtime.personalised_models import Collector
-from fog_common.runtime.ref_traversal import map_refs
+from fog_common.runtime.ref_traversal import map_refs, refs_in
 from fog_common.runtime.spool import WINDOW
 from fog_common.runtime.task import OpenTask
 from fog_common.transfer.endpoint import Address
 from fog_common.wire import topics
 from fog_common.wire.text import printable
 
+REMEMBERED_DELIVERIES: Final = 16
 _encoder = msgspec.msgpack.Encoder()
 
 
 class Outbound:
     def __init__(self, hosted: HostState) -> None:
         self._hosted = hosted
+        self._delivered: deque[tuple[str, Send, tuple[str, int, int]]] = deque(maxlen=REMEMBERED_DELIVERIES)
+        """(task, kept message with blobs, instance that has accepted it), of the last such messages."""
 
     def perform(self, now: float, task: OpenTask, command: Send | Cast | Finish) -> None:
         """Perform a command that no Save holds back any more."""
@@ -163,12 +169,22 @@ class Outbound:
             if name in self._hosted.tasks:
                 self.perform(now, self._hosted.tasks[name], send)
 
+    def delivered(self, name: str, send: Send, node: str) -> None:
+        """Record that the host of `node` has accepted a kept message of the task."""
+        peer = self._hosted.table.peers.get(send.to)
+        if peer is not None and peer.live and peer.node == node and refs_in(send.message):
+            self._delivered.append((name, send, _instance(peer)))
+
     def resend_kept(self, now: float, name: str, receivers: set[str]) -> None:
-        """Send kept messages of the task again to receivers that are new instances."""
-        task = self._hosted.tasks[name]
+        """Send kept messages of the task again to these receivers, but no blobs that the same instance has accepted or is still receiving."""
+        hosted = self._hosted
+        task = hosted.tasks[name]
         held = [command for _, command in task.held]
         for send in [send for send in task.kept if send.to in receivers and send not in held]:
-            self._hosted.mail.cancel_same(send)
+            instance = _instance(hosted.table.peers[send.to])
+            if refs_in(send.message) and ((name, send, instance) in self._delivered or hosted.mail.is_sending(send)):
+                continue
+            hosted.mail.cancel_same(send)
             self.send(now, task, send)
 
     def retry_refused(self, now: float) -> None:
@@ -189,6 +205,10 @@ class Outbound:
                 again = command if isinstance(command, Send) else Send(peer.task, command.message, latest=command.latest)
                 self.perform(now, hosted.tasks[name], again)
             hosted.mail.retried(key, nodes)
+
+
+def _instance(peer: Peer) -> tuple[str, int, int]:
+    return peer.node, peer.incarnation, peer.since
 
 
 def _is_addressed(peer: Peer, command: Send | Cast) -> bool:

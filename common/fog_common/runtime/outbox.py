@@ -201,6 +201,10 @@ class Outbox:
                     self._forget(key)
         return messages
 
+    def is_sending(self, send: Send) -> bool:
+        """Whether this message is on its way, and has not been refused."""
+        return any(old == send and self._endpoint.has(key) for key, (_, old) in self._sent.items())
+
     def cancel_same(self, send: Send) -> None:
         for key in [key for key, (_, old) in self._sent.items() if old == send]:
             self.cancel(key)

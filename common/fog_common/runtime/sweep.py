@@ -22,7 +22,7 @@ def page_out(hosted: HostState, record: Record) -> None:
 def sweep(hosted: HostState) -> None:
     """Drop unreachable values and bytes."""
     handles: set[tuple[str, str]] = set()
-    digests: set[str] = {*hosted.endpoint.digests(), *hosted.mail.digests()}
+    digests: set[str] = {*hosted.endpoint.digests(), *hosted.mail.digests(), *hosted.recent.digests()}
     for name, task in hosted.tasks.items():
         digests |= {page.digest for page in (*task.closed.pages, *task.kept.pages)}
         if task.deferred is not None:

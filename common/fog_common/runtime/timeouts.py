@@ -11,7 +11,8 @@ from typing import Final
 
 PATIENCE_S: Final = 60.0
 """Longer than the coordinator takes to replace a node that is gone."""
-LEAST_BYTES: Final = 500_000
+LEAST_BYTES: Final = 16_000
+"""Two of the smallest chunks, so that a thin link that several transfers share is still waited for."""
 
 
 class Timeouts:

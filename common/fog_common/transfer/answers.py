@@ -19,10 +19,12 @@ def apply(outbox: Outbox, now: float, line: PeerLine, ack: Ack) -> None:
     fresh = ack.number > line.last_ack
     if fresh:
         line.last_ack, line.grant = ack.number, max(1, ack.grant)
+        line.memory.down_bytes_per_s = ack.down_bytes_per_s
     line.probing = False
     outbox.ready[line.peer] = line
     echoed = fresh and ack.echo == line.probe > 0
-    edge = line.probe_serial if echoed else 0
+    # The peer has seen, or lost, all frames up to the probe that it echoes. What it says of later ones is no news.
+    edge = asked = line.probe_serials.get(ack.echo, 0) if fresh else 0
     unknown: set[int] = set()
     for flow, blob, mask in masks:
         if blob.status == frames.UNKNOWN:
@@ -36,13 +38,23 @@ def apply(outbox: Outbox, now: float, line: PeerLine, ack: Ack) -> None:
         if sending is not None:
             if state.status != frames.UNKNOWN:
                 edge = max(edge, line.unanswered.get(sending.id, 0))
+            if state.status == frames.UNKNOWN and sending.offered_serial > asked:
+                continue
             _letter(outbox, now, sending, state, fresh, unknown)
+            if state.status == frames.KNOWN and sending.offered_serial <= asked and _lost_new_cut(sending, unknown):
+                outbox.requeue(sending)
     line.edge = max(line.edge, edge)
     if line.edge and not ack.more:
         _drop_lost(outbox, line, line.edge)
         line.edge = 0
+    outbox.fit(line)
     for name in {sending.cast.id: None for sending in line.letters.values() if sending.cast is not None}:
         outbox.casting[name] = outbox.casts[name]
+
+
+def _lost_new_cut(sending: Sending, unknown: set[int]) -> bool:
+    """Whether the peer knows the letter only from an offer before its blobs were cut anew."""
+    return sending.id not in sending.line.offers and any(flow.parcel.number in unknown and not flow.done for flow in sending.flows)
 
 
 def _masks(line: PeerLine, ack: Ack) -> list[tuple[Flow, BlobState, int]]:
@@ -66,10 +78,10 @@ def _blob(now: float, line: PeerLine, flow: Flow, mask: int, fresh: bool, mark: 
         flow.heard = now
     newest = flow.learn(mask, fresh)
     if flow.done:
-        line.hold(flow.parcel.digest)
+        line.memory.hold(flow.parcel.digest)
     elif flow.hint and fresh and now >= flow.until:
         flow.hint, flow.until = False, 0.0
-        line.held.pop(flow.parcel.digest, None)
+        line.memory.held.pop(flow.parcel.digest, None)
         if flow.passing is not None:
             flow.miss(flow.parcel.full & ~mask)
     if flow.passing is not None and not flow.passing.passed:
@@ -111,8 +123,6 @@ def _letter(outbox: Outbox, now: float, sending: Sending, state: LetterState, fr
                 if flow.users == 1 and flow.passing is None:
                     flow.restart(hint=True)
         case frames.UNKNOWN | frames.LOST if fresh and sending.id not in line.offers:
-            if state.status == frames.UNKNOWN and line.unanswered.get(sending.id, 0) > line.probe_serial:
-                return  # its frame may be on the way
             outbox.requeue(sending)
             for flow in sending.flows:
                 if flow.parcel.number in unknown:

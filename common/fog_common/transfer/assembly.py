@@ -29,6 +29,7 @@ class Assembly:
         "count",
         "credit_bytes",
         "digest",
+        "filled",
         "hash",
         "highest",
         "letters",
@@ -56,13 +57,27 @@ class Assembly:
         self.pieces: list[memoryview] = []
         self.prefix = 0
         """Received chunks without a gap from the first."""
+        self.filled = 0
+        """Bytes that are stored and hashed. After `recut` they may reach into the chunk behind `prefix`."""
         self.beyond: dict[int, memoryview] = {}
         """Later chunks."""
         self.highest = -1
         self.hash = blake3() if is_hash(self.digest) else None
 
+    @property
+    def held_bytes(self) -> int:
+        return min(self.size, self.filled + len(self.beyond) * self.chunk)
+
     def matches(self, part: BlobPart) -> bool:
         return (self.number, self.size, self.chunk) == (part.number, part.size, part.chunk)
+
+    def recut(self, part: BlobPart) -> None:
+        """Go on under the number and chunk size of a new offer of the same blob. With another size, chunks behind a gap are lost."""
+        self.number = part.number
+        if part.chunk != self.chunk:
+            self.chunk, self.count = part.chunk, part.count
+            self.prefix, self.beyond = self.filled // part.chunk, {}
+            self.highest = self.prefix - 1
 
     def length(self, index: int) -> int:
         """Bytes of a chunk."""
@@ -78,33 +93,35 @@ class Assembly:
         if index != self.prefix:
             self.beyond[index] = content
             return gap
-        self._append(content)
+        self._append(content[self.filled - index * self.chunk :])
         while (later := self.beyond.pop(self.prefix, None)) is not None:
             self._append(later)
         return gap
 
     def _append(self, content: memoryview) -> None:
-        end = self.prefix * self.chunk + len(content)
+        end = self.filled + len(content)
         try:
             if self.size > WHOLE_BYTES:
                 self.buffer += content
             elif self.buffer:
-                self._write(self.prefix, content)
+                self._write(self.filled, content)
             elif 3 * end + self.credit_bytes < self.size:
                 self.pieces.append(content)
             else:
                 self.buffer = bytearray(self.size)
-                for index, piece in enumerate((*self.pieces, content)):
-                    self._write(index, piece)
+                offset = 0
+                for piece in (*self.pieces, content):
+                    self._write(offset, piece)
+                    offset += len(piece)
                 self.pieces = []
         except MemoryError:
             raise WireError(f"no memory for a blob of {self.size} B", "no_memory") from None
-        self.prefix += 1
+        self.prefix, self.filled = self.prefix + 1, end
         if self.hash is not None:
             self.hash.update(content)
 
-    def _write(self, index: int, content: memoryview) -> None:
-        memoryview(self.buffer)[index * self.chunk :][: len(content)] = content
+    def _write(self, offset: int, content: memoryview) -> None:
+        memoryview(self.buffer)[offset : offset + len(content)] = content
 
     @property
     def complete(self) -> bool:
@@ -139,11 +156,12 @@ class StreamedAssembly(Assembly):
         return super().add(index, content)
 
     def _append(self, content: memoryview) -> None:
+        size_bytes = len(content) or self.length(self.prefix)
         if content:
-            self._sink.write(self.prefix * self.chunk, content)
+            self._sink.write(self.filled, content)
         if self.hash is not None:
-            self.hash.update(content or self._sink.read(self.prefix * self.chunk, self.length(self.prefix)))
-        self.prefix += 1
+            self.hash.update(content or self._sink.read(self.filled, size_bytes))
+        self.prefix, self.filled = self.prefix + 1, self.filled + size_bytes
 
     def content(self) -> memoryview:
         return self._sink.content()

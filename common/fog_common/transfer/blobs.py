@@ -20,7 +20,7 @@ Purpose = Literal["use", "wait", "store"]
 
 
 class Sink(Protocol):
-    """Takes the bytes of one blob, each once and in any order. Dropping it frees them."""
+    """Takes the bytes of one blob in any order, as a rule each once. Dropping it frees them."""
 
     def write(self, offset: int, content: memoryview) -> None: ...
 

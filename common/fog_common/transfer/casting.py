@@ -7,11 +7,15 @@ from collections.abc import Callable, Collection, Hashable, Iterable
 from typing import Final
 
 from fog_common.transfer.outgoing import Flow, LetterId, Parcel, Sending, Stream
+from fog_common.transfer.sizing import window_frames
 from fog_common.transfer.window import bits
 from fog_common.wire.planes import ByteUse
 
 PACE: Final = 0.75
 """Fraction of the peers that must keep up; at least one peer."""
+
+FAR_BEHIND: Final = 1 << 16
+"""More frames than any window holds."""
 
 Lag = Callable[[str], int | None]
 """Peer -> frames by which it is behind; None for a peer that does not count."""
@@ -132,8 +136,13 @@ class Pass:
         if flow is None or flow.done or flow.line.probing:
             return None
         if not self.passed:
-            return self.next - (flow.received | flow.lost).bit_count()
-        return flow.line.in_flight if self.again and not flow.received >> self.again[0] & 1 else None
+            behind = self.next - (flow.received | flow.lost).bit_count()
+        elif self.again and not flow.received >> self.again[0] & 1:
+            behind = flow.line.in_flight
+        else:
+            return None
+        takes = window_frames(flow.line.memory.down_bytes_per_s, self.parcel.chunk, FAR_BEHIND)
+        return behind if behind < takes else FAR_BEHIND
 
     def _again(self, window: int) -> int | None:
         while self.again and not self._pace.waits(window):
@@ -185,13 +194,16 @@ class Casting:
         "offer",
         "parcels",
         "passes",
+        "size",
         "stream",
         "topic",
         "undecided",
         "use",
     )
 
-    def __init__(self, id_: LetterId, stream: Stream, topic: str, key: Hashable, parcels: tuple[Parcel, ...], use: ByteUse) -> None:
+    def __init__(self, id_: LetterId, stream: Stream, topic: str, key: Hashable, parcels: tuple[Parcel, ...], use: ByteUse, size: int) -> None:
+        """size: members at the beginning. All of them receive what is cast again, even after they have left."""
+        self.size = size
         self.id, self.stream, self.topic, self.key, self.parcels, self.use = id_, stream, topic, key, parcels, use
         self.members: dict[str, Sending] = {}
         self.missing: dict[str, None] = {}
@@ -214,7 +226,7 @@ class Casting:
 
     @property
     def threshold(self) -> int:
-        return max(2, (len(self.members) + 1) // 2)
+        return max(2, (self.size + 1) // 2)
 
     def ready(self, window: int) -> bool:
         """Whether the letter's frame may go out: the quorum has fewer than `window` unanswered letters."""

@@ -7,7 +7,10 @@
 A letter is offered with a manifest of its blobs; the chunks follow at once, as far as the receiver's window allows.
 The receiver acknowledges (every half window, at a gap, at the end), and only that moves the window. After `stall_s` of
 silence the sender probes; no letter is given up by time, only by cancel() and forget_peer(). A letter arrives at most
-once per receiver instance, and at least once if its sender keeps it. All times are seconds of one monotonic clock.
+once per receiver instance, and at least once if its sender keeps it.
+
+A blob that is sent again, even in a new letter, goes on where it stopped: the sender asks first, and the receiver has kept what came
+(`leftovers`). Chunks and windows follow the rate of the slower link (`sizing`). All times are seconds of one monotonic clock.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from fog_common.transfer.blobs import Blobs, Purpose, Space
 from fog_common.transfer.frames import Ack, Offer, Payload
 from fog_common.transfer.guests import Guests
 from fog_common.transfer.letters import (
+    STALE_VIEW,
     Acked,
     Address,
     Arrived,
@@ -207,6 +211,11 @@ class Endpoint:
         self._sender.outbox.up_bytes_per_s = rates.up
         self._receiver.acks.down_bytes_per_s = rates.down
 
+    @property
+    def link_is_slow(self) -> bool:
+        """Whether this node's own link is slow in either direction."""
+        return bool(self._sender.outbox.up_bytes_per_s or self._receiver.acks.down_bytes_per_s)
+
     def transfers(self) -> list[Transfer]:
         """The progress of what is on its way in chunks, for each peer and direction."""
         outgoing = []
@@ -259,6 +268,7 @@ class Endpoint:
         if self._sealer is not None:
             self._sealer.draw_salt()
         self._sender.connected(now)
+        self._receiver.reconnected()
 
     def disconnected(self, now: float) -> None:
         """Publish no frame until connected()."""
@@ -296,10 +306,17 @@ class Endpoint:
         at_once: False lets the Ack wait for half a window of frames, or for a twentieth of `stall_s`.
         """
         self._receiver.accept(letter, None if at_once else self._now + self.limits.stall_s / 20)
+        if self.link_is_slow:  # a round trip then costs less than returning a blob to the node that it came from
+            for blob in letter.content.blobs:
+                if frames.is_hash(blob.digest):
+                    self._sender.outbox.memory(letter.node).hold(blob.digest)
 
-    def refuse(self, letter: Letter, reason: str) -> None:
-        """The host refuses the letter: the sender is told the reason, and the letter does not arrive again under its view."""
-        self._receiver.refuse(letter, reason)
+    def refuse(self, letter: Letter, reason: str, comes_again: bool = False) -> None:
+        """The host refuses the letter: the sender is told the reason, and the letter does not arrive again under its view.
+
+        comes_again: the sender will send the same blobs again, as it does after `stale_view`, so they are kept.
+        """
+        self._receiver.refuse(letter, reason, comes_again or reason == STALE_VIEW)
 
     def postpone(self, letter: Letter) -> None:
         """The host has no room for the letter now: it is forgotten here, and its sender offers it again later."""

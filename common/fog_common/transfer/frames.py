@@ -162,6 +162,10 @@ class Ack(Struct, frozen=True, array_like=True, tag="ack"):
     blobs: Annotated[tuple[BlobState, ...], Meta(max_length=MAX_STATES)] = ()
     more: bool = False
     """The next Ack goes on: only with it can the sender tell which frames are lost."""
+    down_bytes_per_s: Whole = 0
+    """Rate of the receiver's link, if that is slow. Releases up to 0.2.0 neither send nor read this field and the next."""
+    reconnected: bool = False
+    """The receiver's connection is back, so frames to it may be lost."""
 
 
 Message = Offer | StateProbe | Ack
@@ -186,7 +190,10 @@ _EMPTY_HEAD = bytes(_MESSAGE_HEAD.size)
 
 def encode(message: Message, sealed: bool = False) -> bytearray:
     frame = bytearray(_EMPTY_HEAD)
-    _encoder.encode_into(message, frame, len(_EMPTY_HEAD))
+    fields: Message | tuple[object, ...] = message
+    if isinstance(message, Ack) and not (message.down_bytes_per_s or message.reconnected):
+        fields = ("ack", *msgspec.structs.astuple(message)[:-2])  # most Acks have nothing to say of the link
+    _encoder.encode_into(fields, frame, len(_EMPTY_HEAD))
     _MESSAGE_HEAD.pack_into(frame, 0, MESSAGE_MAGIC, VERSION, 0, 0 if sealed else crc32(memoryview(frame)[_MESSAGE_HEAD.size :]))
     return frame
 

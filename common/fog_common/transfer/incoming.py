@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from fog_common.transfer.assembly import Assembly
 from fog_common.transfer.frames import BUSY, CUT, DONE, KNOWN, LOST, REFUSED, UNKNOWN, BlobState, LetterState, Offer
+from fog_common.transfer.leftovers import Leftovers
 from fog_common.transfer.letters import Address, BlobMeta, Content, Letter
 from fog_common.transfer.window import Ranges, beyond_bytes
 from fog_common.wire.topics import Route
@@ -37,7 +38,7 @@ def offered(route: Route, address: Address, offer: Offer) -> Letter:
 class PendingLetter:
     """A letter that waits for blobs."""
 
-    __slots__ = ("bytes", "content", "letter", "missing", "rest", "touched")
+    __slots__ = ("bytes", "chunked", "content", "letter", "missing", "rest", "touched")
 
     def __init__(self, letter: Letter, offer: Offer, now: float) -> None:
         self.content: dict[str, memoryview] = {}
@@ -50,8 +51,13 @@ class PendingLetter:
     def take(self, letter: Letter, offer: Offer, now: float) -> None:
         """The letter as its newest offer has it."""
         self.letter, self.touched = letter, now
+        self.chunked = [part.digest for part in offer.parts if part.number]
         self.rest = offer.parts[-1].digest if offer.long else ""
         """Name of the letter's last part, if that holds its body."""
+
+    def chunked_blobs(self) -> dict[str, memoryview]:
+        """The complete blobs that do not travel inside the offer."""
+        return {digest: self.content[digest] for digest in self.chunked if digest in self.content}
 
 
 class LetterRefusal(Struct, frozen=True):
@@ -62,7 +68,7 @@ class LetterRefusal(Struct, frozen=True):
 class Memory:
     """State of the letters of one stream, from its base on. Its size is bounded by the letters that the sender keeps open."""
 
-    __slots__ = ("accepted", "base", "parked", "refused", "waiting")
+    __slots__ = ("accepted", "base", "parked", "parked_blobs", "refused", "waiting")
 
     def __init__(self) -> None:
         self.base = 0
@@ -70,6 +76,8 @@ class Memory:
         self.refused: dict[int, LetterRefusal] = {}
         self.parked: dict[int, int] = {}
         """Letters that the host has not decided about -> received bytes that stay because of them."""
+        self.parked_blobs: dict[int, dict[str, memoryview]] = {}
+        """Their blobs that came in chunks."""
         self.waiting: dict[int, PendingLetter] = {}
 
     def __len__(self) -> int:
@@ -84,7 +92,7 @@ class Memory:
         for seq in [seq for seq in self.refused if seq < base]:
             del self.refused[seq]
         for seq in [seq for seq in self.parked if seq < base]:
-            del self.parked[seq]
+            del self.parked[seq], self.parked_blobs[seq]
         return [seq for seq in self.waiting if seq < base]
 
 
@@ -115,10 +123,12 @@ class Source:
         "finished",
         "flush",
         "incarnation",
+        "leftovers",
         "lost",
         "news",
         "plane",
         "received",
+        "reconnected",
         "streams",
         "told",
         "topic",
@@ -133,6 +143,7 @@ class Source:
         self.streams: dict[str, Memory] = {}
         self.assemblies: dict[int, Assembly] = {}
         self.by_digest: dict[str, Assembly] = {}
+        self.leftovers = Leftovers()
         self.finished: dict[int, int] = {}
         """Number of a complete blob -> see `done`."""
         self.news: dict[tuple[str, int], None] = {}
@@ -142,6 +153,8 @@ class Source:
         self.count = 0
         """Frames since the last ack."""
         self.flush = False
+        self.reconnected = False
+        """The next Ack tells that our connection is back."""
         self.received = 0
         """Bytes of new chunks."""
         self.echo = 0
@@ -202,6 +215,7 @@ class Source:
         """The endpoint forgets this source."""
         for assembly in [*self.assemblies.values(), *self.by_digest.values()]:
             self.finish(assembly)
+        self.leftovers.clear()
 
     def done(self, number: int, chunks: int = 0) -> None:
         """A blob is complete. chunks: from which it was assembled; 0 if it has come another way."""
@@ -212,10 +226,14 @@ class Source:
             del self.finished[next(iter(self.finished))]
 
     def drop(self, stream: str, seq: int) -> None:
-        """Drop a letter that waits for blobs, and the blobs that no other letter names."""
+        """Drop a letter that waits for blobs. What has arrived of them is left over, unless another letter names it."""
         waiting = self.streams[stream].waiting.pop(seq, None)
-        for digest in waiting.missing if waiting is not None else ():
+        if waiting is None:
+            return
+        for digest in waiting.missing:
             self.release((stream, seq), digest)
+        for digest, content in waiting.chunked_blobs().items():
+            self.leftovers.keep(digest, content)
 
     def shed(self) -> None:
         """Drop all letters that wait for blobs, and tell the peer if it comes back. What was accepted stays known."""
@@ -227,12 +245,13 @@ class Source:
         self.flush = False
 
     def release(self, letter: tuple[str, int], digest: str) -> None:
-        """Drop a blob on its way in if no letter but this one, (stream, number), names it."""
+        """Stop waiting for a blob if no letter but this one, (stream, number), names it."""
         assembly = self.by_digest.get(digest)
         if assembly is not None:
             assembly.letters.pop(letter, None)
             if not assembly.letters:
                 self.finish(assembly)
+                self.leftovers.keep(digest, assembly)
 
     def letter_state(self, stream: str, seq: int) -> LetterState:
         memory = self.streams.get(stream)

@@ -56,7 +56,7 @@ class TransferLimits(Struct, frozen=True, kw_only=True):
     """Silence of a receiver after which the sender probes it; doubled up to stall_max_s while the silence lasts."""
     stall_max_s: float = 30.0
     idle_s: float = 600.0
-    """Time after which a transfer without progress is dropped."""
+    """Time after which a letter without progress is forgotten. Its bytes are kept in case it comes again (fog_common.transfer.leftovers)."""
     seal_bytes: int = 0
     """Bytes that a seal adds to each frame beyond `chunk_bytes`. Not 0: frames have no crc."""
 

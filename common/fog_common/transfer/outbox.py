@@ -13,7 +13,8 @@ from fog_common.transfer import frames
 from fog_common.transfer.blobs import Blobs
 from fog_common.transfer.casting import Casting
 from fog_common.transfer.letters import REST, Address, Content, Output, TransferLimits
-from fog_common.transfer.outgoing import Flow, Parcel, PeerLine, Sending, Stream
+from fog_common.transfer.outgoing import Flow, Parcel, PeerLine, PeerMemory, Sending, Stream
+from fog_common.transfer.sizing import MISFIT, WINDOW_S, frame_bytes, slower
 
 HEAD_BYTES: Final = 1024
 """Room in an offer's frame for the fields beside body and manifest."""
@@ -52,6 +53,7 @@ class Outbox:
         self._deadlines: list[tuple[float, str]] = []
         """Heap of (deadline, peer); an entry counts while the peer's line has this deadline."""
         self._streams: dict[str, Stream] = {}
+        self._peers: dict[str, PeerMemory] = {}
         self._last_number = 0
         self._rests = 0
         self.freed = False
@@ -66,12 +68,15 @@ class Outbox:
         line = self.lines.get(to.node)
         if line is None or line.to != to:
             old = line
-            line = PeerLine(to, *self._way(to), self.stream(to.node))
+            line = PeerLine(to, *self._way(to), self.stream(to.node), self.memory(to.node))
             if old is not None:  # the peer moved to another site: the next frames go there
                 old.to, old.topic, old.plane = line.to, line.topic, line.plane
                 return old
             self.lines[to.node] = line
         return line
+
+    def memory(self, node: str) -> PeerMemory:
+        return self._peers.setdefault(node, PeerMemory())
 
     def stream(self, name: str) -> Stream:
         """The stream of a node, or of a cast's `scope/role`. It outlives its line, so that no number comes twice under one incarnation."""
@@ -79,6 +84,7 @@ class Outbox:
 
     def drop_stream(self, name: str) -> None:
         self._streams.pop(name, None)
+        self._peers.pop(name, None)
 
     def pack(self, content: Content) -> tuple[tuple[Parcel, ...], bool]:
         """The parcels of a letter, and whether the last one is its rest. FogError if a blob is missing, TooLarge over a limit."""
@@ -107,7 +113,8 @@ class Outbox:
     def _parcel(self, digest: str, content: memoryview) -> Parcel:
         parcel = self.parcels.get(digest)
         if parcel is None:
-            parcel = Parcel(digest, content.cast("B") if content.format != "B" else content, self._number(), self.limits.chunk_bytes)
+            chunk_bytes = frame_bytes(self.up_bytes_per_s, self.limits.chunk_bytes, content.nbytes)
+            parcel = Parcel(digest, content.cast("B") if content.format != "B" else content, self._number(), chunk_bytes)
             self.parcels[digest] = parcel
         parcel.users += 1
         return parcel
@@ -123,11 +130,11 @@ class Outbox:
                 self.parcels.pop(parcel.digest, None)
                 self.freed |= is_large(parcel.size)
 
-    def inline(self, content: Content, parcels: tuple[Parcel, ...], long: bool) -> bool:
-        """Whether the blobs travel inside the letter's frame."""
+    def inline(self, content: Content, parcels: tuple[Parcel, ...], long: bool, down_bytes_per_s: int = 0) -> bool:
+        """Whether the blobs travel inside the letter's frame. down_bytes_per_s: of its receiver."""
         total = sum(parcel.size for parcel in parcels)
         room = self.limits.chunk_bytes - HEAD_BYTES - len(content.body) - PART_BYTES * len(parcels)
-        return not long and total <= self.limits.inline_bytes and total <= room
+        return not long and total <= frame_bytes(slower(self.up_bytes_per_s, down_bytes_per_s), self.limits.inline_bytes) and total <= room
 
     def add(self, sending: Sending) -> None:
         """Add a letter to its line, with the flows of its parcels."""
@@ -149,7 +156,7 @@ class Outbox:
         for flow in sending.flows:
             flow.users -= 1
             if held:
-                line.hold(flow.parcel.digest)
+                line.memory.hold(flow.parcel.digest)
             if flow.users == 0:
                 line.drop_flow(flow)
             elif flow.passing is not None and flow.passing.cast is sending.cast:
@@ -188,11 +195,15 @@ class Outbox:
         self.ready[line.peer] = line
 
     def restart(self, flow: Flow) -> None:
-        """Send a blob from its first chunk, because the peer does not know it."""
-        if flow.passing is not None:
+        """Send a blob again, because the peer does not know it. If it had a part, that may be left over, so it is asked first."""
+        if flow.received:
+            if flow.passing is not None:
+                flow.passing.leave(flow)
+            flow.restart(hint=True)
+        elif flow.passing is not None:
             flow.nothing_there()
         else:
-            flow.restart(hint=False)
+            flow.restart(hint=flow.hint)
             flow.line.wake(flow)
 
     def restart_line(self, line: PeerLine) -> None:
@@ -201,7 +212,7 @@ class Outbox:
             if flow.passing is not None:
                 flow.passing.leave(flow)
             flow.restart(hint=False)
-        line.held.clear()
+        line.memory.held.clear()
         line.unanswered.clear()
         line.grant, line.last_ack, line.probing = 1 << 16, 0, False
         for sending in line.letters.values():
@@ -231,6 +242,66 @@ class Outbox:
                 lines[peer] = line
         self.soonest = self._deadlines[0][0] if self._deadlines else math.inf
         return list(lines.values())
+
+    # -- other sizes -----------------------------------------------------------------------
+
+    def fit(self, line: PeerLine) -> None:
+        """Cut the line's blobs anew if their chunks are far from the size that its link calls for."""
+        bytes_per_s = slower(self.up_bytes_per_s, line.memory.down_bytes_per_s)
+        for flow in list(line.flows.values()):
+            parcel = flow.parcel
+            fitting = frame_bytes(bytes_per_s, self.limits.chunk_bytes, parcel.size)
+            too_large = min(parcel.chunk, parcel.size) > MISFIT * fitting and not flow.done
+            too_small = MISFIT * parcel.chunk < fitting and flow.bytes_left > 8 * fitting and self._is_last(flow)
+            if (too_large or too_small) and not self._stays_cast(flow):
+                self._recut(parcel, fitting)
+
+    def fit_inline(self, sending: Sending) -> None:
+        """Before a letter is offered: take its blobs out of the frame, if the link has turned out too slow for that frame."""
+        down_bytes_per_s = sending.line.memory.down_bytes_per_s
+        slow = self.up_bytes_per_s or down_bytes_per_s
+        if slow and sending.inline and not self.inline(sending.content, sending.parcels, sending.long, down_bytes_per_s):
+            sending.inline = False
+            for parcel in sending.parcels:
+                self._carry(sending, parcel)
+
+    def _is_last(self, flow: Flow) -> bool:
+        """Whether no other peer, which may need the small chunks, is still receiving the blob."""
+        others = (line.flows.get(flow.parcel.digest) for line in self.lines.values() if line is not flow.line)
+        return all(other is None or other.done for other in others)
+
+    def _stays_cast(self, flow: Flow) -> bool:
+        """A blob that is cut anew goes to each receiver separately. On a slow uplink that is the greater evil, unless single chunks take too long."""
+        shared = flow.passing is not None and len(flow.passing.flows) > 1
+        if not (shared and self.up_bytes_per_s):
+            return False
+        return flow.parcel.chunk <= WINDOW_S * slower(self.up_bytes_per_s, flow.line.memory.down_bytes_per_s)
+
+    def _recut(self, parcel: Parcel, chunk_bytes: int) -> None:
+        """Cut a blob anew for all its receivers, and offer their letters again. Chunks that are on their way arrive before those offers."""
+        flows = [(flow, flow.done) for line in self.lines.values() if (flow := line.flows.get(parcel.digest)) is not None]
+        for flow, _ in flows:
+            if flow.passing is not None:
+                flow.passing.leave(flow)
+            del flow.line.numbers[parcel.number]
+        for cast in self.casts.values():
+            cast.passes = [one for one in cast.passes if one.parcel is not parcel]
+        old_chunk = parcel.chunk
+        parcel.cut(self._number(), chunk_bytes)
+        for flow, was_done in flows:
+            flow.line.numbers[parcel.number] = flow
+            flow.recut(old_chunk, was_done)
+            for sending in flow.line.letters.values():
+                if not was_done and flow in sending.flows:
+                    self._offer_again(sending)
+
+    def _offer_again(self, sending: Sending) -> None:
+        """The manifest of a letter has changed. One that was not offered yet, or waits for a newer view, will have the new one anyway."""
+        if sending.due < math.inf and sending.refused_view is None:
+            sending.known, sending.due = False, math.inf
+            sending.line.unanswered.pop(sending.id, None)
+            sending.line.offers[sending.id] = sending
+        self.ready[sending.line.peer] = sending.line
 
     def cut_anew(self, limits: TransferLimits) -> None:
         """Take new limits; parcels whose chunks exceed them are cut into smaller ones, under new numbers."""
@@ -276,11 +347,7 @@ class Outbox:
                 flow.users -= 1
                 if flow.users == 0:
                     flow.line.drop_flow(flow)
-            if sending.due < math.inf and sending.refused_view is None:
-                sending.known, sending.due = False, math.inf
-                sending.line.unanswered.pop(sending.id, None)
-                sending.line.offers[sending.id] = sending
-            self.ready[sending.line.peer] = sending.line
+            self._offer_again(sending)
             if sending.cast is not None:
                 sending.cast.parcels, sending.cast.long, sending.cast.inline = parcels, long, inline
         self.release(parcel for parcel in old if parcel not in parcels)

@@ -10,11 +10,14 @@ from fog_common.buffers import note_read
 from fog_common.transfer.crc import crc32
 from fog_common.transfer.frames import CHUNK_HEAD_BYTES, BlobPart, Chunk, encode_chunk
 from fog_common.transfer.letters import Address, Content, TransferLimits
+from fog_common.transfer.sizing import slower, window_frames
 from fog_common.transfer.window import bits
 from fog_common.wire.planes import ByteUse
 
 HELD: Final = 256
-"""Names of blobs remembered per peer as held there."""
+"""Names of blobs remembered per peer as held there, whole or in part."""
+PROBES: Final = 64
+"""Probes per peer whose answers still count."""
 LetterId = tuple[str, int]
 
 
@@ -37,10 +40,27 @@ class Stream:
         return next(iter(self.open), self.last + 1)
 
 
+class PeerMemory:
+    """What is known of a peer. It outlives the line, so that a peer that returns is asked what it has, and its link need not be learned again."""
+
+    __slots__ = ("down_bytes_per_s", "held")
+
+    def __init__(self) -> None:
+        self.held: dict[str, None] = {}
+        self.down_bytes_per_s = 0
+        """0: fast."""
+
+    def hold(self, digest: str) -> None:
+        self.held.pop(digest, None)
+        self.held[digest] = None
+        if len(self.held) > HELD:
+            del self.held[next(iter(self.held))]
+
+
 class Parcel:
     """A blob in transit, shared by all flows that carry it. Its bytes stay until the last letter that names it is done."""
 
-    __slots__ = ("_crcs", "_frame", "_index", "chunk", "content", "count", "digest", "full", "number", "size", "users")
+    __slots__ = ("_crcs", "_frame", "_key", "chunk", "content", "count", "digest", "full", "number", "size", "users")
 
     def __init__(self, digest: str, content: memoryview, number: int, chunk_bytes: int) -> None:
         self.digest, self.content, self.size, self.users = digest, content, len(content), 0
@@ -52,22 +72,25 @@ class Parcel:
         self.chunk = chunk_bytes - CHUNK_HEAD_BYTES
         self.count = -(-self.size // self.chunk)
         self.full = (1 << self.count) - 1
-        self._index, self._frame = -1, b""
+        self._key, self._frame = (-1, 0), b""
         self._crcs: dict[int, int] = {}
 
     def part(self) -> BlobPart:
         return BlobPart(self.digest, self.size, self.number, self.chunk)
 
-    def frame(self, index: int, limits: TransferLimits, incarnation: int) -> bytes:
-        """The frame of a chunk. The last one is kept, because several receivers of a blob are often served in turn."""
-        if index != self._index:
+    def frame(self, index: int, limits: TransferLimits, incarnation: int, window: int) -> bytes:
+        """The frame of a chunk. The last one is kept, because several receivers of a blob are often served in turn.
+
+        window: the receiver acknowledges after half as many frames.
+        """
+        if (index, window) != self._key:
             at = index * self.chunk
-            head = Chunk(limits.window_chunks, incarnation, self.number, index, self.count)
+            head = Chunk(window, incarnation, self.number, index, self.count)
             content = self.content[at : at + self.chunk]
             crc = self._crcs.get(index)
             if crc is None and not limits.sealed:
                 crc = self._crcs[index] = crc32(content)
-            self._index, self._frame = index, encode_chunk(head, content, crc)
+            self._key, self._frame = (index, window), encode_chunk(head, content, crc)
             note_read(len(content))
         return self._frame
 
@@ -77,6 +100,7 @@ class Passing(Protocol):
 
     next: int
     """Index of the next chunk that goes to all."""
+    flows: dict[str, Flow]
 
     @property
     def cast(self) -> object: ...
@@ -130,6 +154,12 @@ class Flow:
         self.hint = hint or self.until > 0.0
         self.lost = 0
         """Mask of chunks to cast again or send alone, once the reports of all peers are gathered."""
+
+    def recut(self, old_chunk: int, was_done: bool) -> None:
+        """The parcel has been cut anew. The peer keeps its bytes up to the first gap, and is asked before more are sent."""
+        gapless = (~self.received & (self.received + 1)).bit_length() - 1
+        self.restart(hint=not was_done)
+        self.received = self.parcel.full if was_done else (1 << (gapless * old_chunk // self.parcel.chunk)) - 1
 
     def nothing_there(self) -> None:
         """The peer has nothing of a parcel that is being cast."""
@@ -230,6 +260,7 @@ class Sending:
         "known",
         "line",
         "long",
+        "offered_serial",
         "offered_view",
         "parcels",
         "refused_view",
@@ -249,7 +280,7 @@ class Sending:
         self.flows: list[Flow] = []
         self.known = False
         """The peer has the letter's frame."""
-        self.offered_view = 0
+        self.offered_serial = self.offered_view = 0
         self.refused_view: int | None = None
         self.due = math.inf
         self.wait = 0.0
@@ -263,10 +294,10 @@ class PeerLine:
         "edge",
         "flows",
         "grant",
-        "held",
         "incarnation",
         "last_ack",
         "letters",
+        "memory",
         "numbers",
         "offers",
         "on_the_way",
@@ -274,7 +305,7 @@ class PeerLine:
         "plane",
         "probe",
         "probe_marks",
-        "probe_serial",
+        "probe_serials",
         "probing",
         "repaired",
         "ring",
@@ -285,8 +316,8 @@ class PeerLine:
         "unanswered",
     )
 
-    def __init__(self, to: Address, topic: str, plane: str, stream: Stream) -> None:
-        self.to, self.topic, self.plane, self.stream = to, topic, plane, stream
+    def __init__(self, to: Address, topic: str, plane: str, stream: Stream, memory: PeerMemory) -> None:
+        self.to, self.topic, self.plane, self.stream, self.memory = to, topic, plane, stream, memory
         self.peer = to.node
         self.incarnation: int | None = None
         self.letters: dict[LetterId, Sending] = {}
@@ -295,11 +326,12 @@ class PeerLine:
         self.flows: dict[str, Flow] = {}
         self.numbers: dict[int, Flow] = {}
         self.ring: list[Flow] = []
-        self.held: dict[str, None] = {}
         self.on_the_way = 0
         self.serial = 0
         self.grant = 1 << 16
-        self.probe = self.probe_serial = self.last_ack = 0
+        self.probe = self.last_ack = 0
+        self.probe_serials: dict[int, int] = {}
+        """Number of a recent probe -> serial of the last frame before it. On a slow link several probes are on their way at once."""
         self.edge = 0
         """Newest serial that the peer acknowledged in an Ack with more to come."""
         self.probe_marks: dict[int, int] = {}
@@ -314,26 +346,37 @@ class PeerLine:
         """Frames that the peer has not acknowledged."""
         return self.on_the_way + len(self.unanswered)
 
+    def chunk_window(self, up_bytes_per_s: int, max_frames: int) -> int:
+        """Chunks that may be on their way, by the slower of this node's uplink and the peer's downlink."""
+        bytes_per_s = slower(up_bytes_per_s, self.memory.down_bytes_per_s)
+        if not bytes_per_s:
+            return max_frames
+        largest = max((min(flow.parcel.chunk, flow.parcel.size) for flow in self.flows.values() if not flow.done), default=1)
+        return window_frames(bytes_per_s, largest, max_frames)
+
+    def probed(self) -> None:
+        """Number a new probe."""
+        self.probe = self.stream.probes = self.stream.probes + 1
+        self.probing = True
+        self.probe_serials[self.probe] = self.serial
+        self.probe_serials.pop(self.probe - PROBES, None)
+
     def flow(self, parcel: Parcel) -> Flow:
         """The parcel's flow, new if need be. A blob that the peer probably holds is asked for, not pushed."""
         flow = self.flows.get(parcel.digest)
         if flow is None:
             flow = self.flows[parcel.digest] = self.numbers[parcel.number] = Flow(self, parcel)
-            flow.hint = parcel.digest in self.held
+            flow.hint = parcel.digest in self.memory.held
         return flow
 
     def drop_flow(self, flow: Flow) -> None:
         if flow.passing is not None:
             flow.passing.leave(flow)
+        if flow.received or flow.next or flow.hint:
+            self.memory.hold(flow.parcel.digest)
         flow.restart(hint=True)
         self.flows.pop(flow.parcel.digest, None)
         self.numbers.pop(flow.parcel.number, None)
-
-    def hold(self, digest: str) -> None:
-        self.held.pop(digest, None)
-        self.held[digest] = None
-        if len(self.held) > HELD:
-            del self.held[next(iter(self.held))]
 
     def wake(self, flow: Flow) -> None:
         if not flow.queued:

@@ -17,6 +17,7 @@ from fog_common.transfer.blobs import Blobs, Purpose, Space
 from fog_common.transfer.frames import MAX_STATES, Ack, BlobPart, BlobState, LetterState, Offer, StateProbe, is_hash
 from fog_common.transfer.incoming import MAX_STREAMS, LetterRefusal, Memory, PendingLetter, Source, Underway, offered
 from fog_common.transfer.letters import REST, Address, Arrived, BlobMeta, Content, Letter, Output, PublishFrame, Transfer, TransferLimits
+from fog_common.transfer.sizing import window_frames
 from fog_common.wire.text import printable
 from fog_common.wire.topics import Route
 
@@ -67,6 +68,7 @@ class OwedAcks:
             self._late.pop(source.address.node, None)
             source.told = (source.told[1], max(2, min(limits.window_chunks, limits.inbox_messages // max(1, senders))))
             acks += self._frames(source, *source.states(limits.chunk_bytes // 4), limits, False)
+            source.reconnected = False
         if not self._late:
             self.late_at = math.inf
         return acks
@@ -76,9 +78,9 @@ class OwedAcks:
     ) -> Iterator[PublishFrame]:
         """An Ack, or several of at most `chunk_bytes`."""
         self._number += 1
-        frame = frames.encode(
-            Ack(self._incarnation, source.incarnation, self._number, source.echo, source.told[1], letters, blobs, more), limits.sealed
-        )
+        link = (self.down_bytes_per_s, source.reconnected and not more)
+        ack = Ack(self._incarnation, source.incarnation, self._number, source.echo, source.told[1], letters, blobs, more, *link)
+        frame = frames.encode(ack, limits.sealed)
         count = len(letters) + len(blobs)
         if count > 1 and (len(frame) > limits.chunk_bytes or count > MAX_STATES):
             half = 0 if letters and blobs else count // 2
@@ -150,15 +152,21 @@ class Receiver:
         source = self._sources.get(node)
         return 0 if source is None else source.received
 
+    def reconnected(self) -> None:
+        """Tell all senders, which would otherwise find out only by their next probe that frames to us were lost."""
+        for node, source in self._sources.items():
+            if self.knows(node):
+                source.reconnected = True
+                self.welcome(node)
+
     def transfers(self) -> list[Transfer]:
         transfers = []
         for node, source in self._sources.items():
             if source.assemblies:
-                there = sum(
-                    len(content) for memory in source.streams.values() for waiting in memory.waiting.values() for content in waiting.content.values()
-                )
-                done_bytes = sum(min(each.size, (each.prefix + len(each.beyond)) * each.chunk) for each in source.assemblies.values())
-                transfers.append(Transfer(node, False, there + done_bytes, there + sum(each.size for each in source.assemblies.values())))
+                pending = [waiting for memory in source.streams.values() for waiting in memory.waiting.values()]
+                complete_bytes = sum({digest: len(blob) for waiting in pending for digest, blob in waiting.chunked_blobs().items()}.values())
+                done_bytes = complete_bytes + sum(assembly.held_bytes for assembly in source.assemblies.values())
+                transfers.append(Transfer(node, False, done_bytes, complete_bytes + sum(assembly.size for assembly in source.assemblies.values())))
         return transfers
 
     # -- frames ----------------------------------------------------------------------------
@@ -242,7 +250,7 @@ class Receiver:
         if source is None or source.incarnation != head.incarnation:
             dead = source is not None and head.incarnation < source.incarnation
             raise WireError(f"chunk of blob {head.number} that was not offered", "dead_incarnation" if dead else "unknown_blob")
-        source.window = max(2, head.window)
+        source.window = max(2, window_frames(self.acks.down_bytes_per_s, len(payload), head.window))
         assembly = source.assemblies.get(head.number)
         if assembly is None:
             source.heard()
@@ -262,6 +270,7 @@ class Receiver:
             self._count("duplicate_chunks")
             return
         source.received += len(content)
+        source.leftovers.received(len(content))
         if assembly.add(head.place, content):
             source.flush = True
         if assembly.complete:
@@ -289,8 +298,11 @@ class Receiver:
             if by is not None:
                 self.acks.delay(found[0], by)
 
-    def refuse(self, letter: Letter, reason: str) -> None:
+    def refuse(self, letter: Letter, reason: str, comes_again: bool) -> None:
         if (found := self._parked(letter)) is not None:
+            if comes_again:
+                for digest, content in found[1].parked_blobs[letter.id[2]].items():
+                    found[0].leftovers.keep(digest, content)
             found[1].refused[letter.id[2]] = LetterRefusal(letter.view, printable(reason, REASON_LENGTH))
             self._tell(*found, letter)
 
@@ -307,7 +319,7 @@ class Receiver:
         return (source, memory) if memory is not None and letter.id[2] in memory.parked else None
 
     def _tell(self, source: Source, memory: Memory, letter: Letter) -> None:
-        memory.parked.pop(letter.id[2], None)
+        del memory.parked[letter.id[2]], memory.parked_blobs[letter.id[2]]
         source.news[letter.id[1], letter.id[2]] = None
         source.flush = True
         self.acks.mark(source)
@@ -323,7 +335,7 @@ class Receiver:
         return min(self._sweep_at, self.acks.late_at)
 
     def on_timer(self, now: float) -> None:
-        """Send the Acks that have waited, and drop letters that made no progress for `idle_s`."""
+        """Send the Acks that have waited, and drop letters that made no progress for `idle_s`; their bytes are left over."""
         self.acks.on_timer(now)
         if now < self._sweep_at:
             return
@@ -374,8 +386,14 @@ class Receiver:
         stored = sum(part.size for part in large if not part.digest.startswith(REST)) if purpose == "store" else 0
         if why := source.no_room(offer, new, self.limits.peer_bytes + stored):
             return why
-        size = sum(part.size for part in large if part.digest not in source.by_digest and part.digest not in self._blobs)
-        return None if not size or self._space.has_room(size, purpose) else "full"
+        size = sum(part.size for part in large if not any(part.digest in place for place in (source.by_digest, source.leftovers, self._blobs)))
+        if not size or self._space.has_room(size, purpose):
+            return None
+        # Peers that are away must not keep the room from one that is here.
+        freed = [other.leftovers.clear() for other in self._sources.values() if other is not source]
+        if not any(part.digest in source.leftovers for part in large):
+            freed.append(source.leftovers.clear())
+        return None if any(freed) and self._space.has_room(size, purpose) else "full"
 
     def _assembly(self, now: float, source: Source, offer: Offer, part: BlobPart) -> Assembly:
         credit_bytes, source.credit_bytes = source.credit_bytes, 0
@@ -384,8 +402,11 @@ class Receiver:
         return StreamedAssembly(part, now, partial(self._space.open, part.size, self._purpose_of(source.address.node, offer)))
 
     def _expect(self, now: float, source: Source, offer: Offer, waiting: PendingLetter, part: BlobPart) -> None:
-        """Take a blob that a letter names from the table, or wait for its chunks."""
+        """Take a blob that a letter names from the table or the leftovers, or wait for the chunks that are missing."""
+        leftover = source.leftovers.take(part.digest, part.size)
         here = None if part.digest.startswith(REST) else self._blobs.get(part.digest)
+        if here is None and isinstance(leftover, memoryview):
+            here = leftover
         if here is not None and len(here) == part.size:
             waiting.content[part.digest] = here
             source.done(part.number)
@@ -393,11 +414,16 @@ class Receiver:
             return
         assembly = source.by_digest.get(part.digest)
         if assembly is None or not assembly.matches(part):
-            old = assembly
-            assembly = self._assembly(now, source, offer, part)
-            if old is not None:  # the sender cut the blob into smaller chunks
-                source.finish(old)
-                assembly.letters.update(old.letters)
+            begun = assembly or (leftover if isinstance(leftover, Assembly) else None)
+            if assembly is not None:
+                source.finish(assembly)
+            if begun is not None and begun.size == part.size:
+                assembly = begun
+                assembly.recut(part)
+                source.flush = True
+            else:
+                assembly = self._assembly(now, source, offer, part)
+                assembly.letters.update(begun.letters if begun is not None else {})
             source.begin(assembly)
         assembly.letters[offer.stream, offer.seq] = None
         waiting.missing[part.digest] = None
@@ -471,5 +497,5 @@ class Receiver:
             held = self._blobs.get(meta.digest)
             if held is None or len(held) != meta.size:  # its sender gave two things one name
                 return self._turn_away(source, letter, "wrong_size")
-        memory.parked[seq] = waiting.bytes
+        memory.parked[seq], memory.parked_blobs[seq] = waiting.bytes, waiting.chunked_blobs()
         self.outputs.append(Arrived(letter))

@@ -14,9 +14,12 @@ from fog_common.transfer.frames import CHUNK_HEAD_BYTES, MAX_STATES, Ack, BlobPa
 from fog_common.transfer.letters import Address, Content, PublishFrame, TransferLimits
 from fog_common.transfer.outbox import Outbox
 from fog_common.transfer.outgoing import Parcel, PeerLine, Sending
+from fog_common.transfer.sizing import window_frames
 
 PROBED = 512
 """Largest number of letters in one probe."""
+SLOW_STALL = 3
+"""Factor on `stall_s` for a slow link, on which Acks are seconds apart."""
 
 
 class Sender:
@@ -33,7 +36,7 @@ class Sender:
         parcels, long = self.outbox.pack(content)
         line = self.outbox.line(to)
         sending = Sending(line, line.stream, ("", line.stream.number()), key, content, parcels, now)
-        sending.long, sending.inline = long, defer_s <= 0.0 and self.outbox.inline(content, parcels, long)
+        sending.long, sending.inline = long, defer_s <= 0.0 and self.outbox.inline(content, parcels, long, line.memory.down_bytes_per_s)
         self.outbox.add(sending)
         for flow in sending.flows:
             if defer_s <= 0.0:
@@ -49,8 +52,9 @@ class Sender:
         outbox = self.outbox
         parcels, long = outbox.pack(content)
         stream = outbox.stream(stream_name)
-        cast = Casting((stream_name, stream.number()), stream, topic, key, parcels, content.use)
-        cast.long, cast.inline = long, outbox.inline(content, parcels, long)
+        cast = Casting((stream_name, stream.number()), stream, topic, key, parcels, content.use, len(members))
+        slowest = min(filter(None, (outbox.line(to).memory.down_bytes_per_s for to in members)), default=0)
+        cast.long, cast.inline = long, outbox.inline(content, parcels, long, slowest)
         passes = {parcel.digest: Pass(cast, parcel) for parcel in parcels if parcel.size and not cast.inline}
         for to in members:
             line = outbox.line(to)
@@ -97,12 +101,15 @@ class Sender:
         """Probe the receivers of all offered letters, because frames on the way may be lost."""
         self._online = True
         for line in self.outbox.lines.values():
-            asked = [sending for sending in line.letters.values() if sending.due < math.inf]
-            for sending in asked:
-                sending.wait = self.outbox.limits.stall_s
-                self.outbox.arm(line, sending, now + sending.wait)
-            if asked:
-                self._ask(line, asked)
+            self._ask_at_once(now, line)
+
+    def _ask_at_once(self, now: float, line: PeerLine) -> None:
+        asked = [sending for sending in line.letters.values() if sending.due < math.inf]
+        for sending in asked:
+            sending.wait = self.outbox.limits.stall_s
+            self.outbox.arm(line, sending, now + sending.wait)
+        if asked:
+            self._ask(line, asked)
 
     def disconnected(self) -> None:
         self._online = False
@@ -130,6 +137,8 @@ class Sender:
         line = self.hear(node, ack.incarnation)
         if line is not None:
             answers.apply(self.outbox, now, line, ack)
+            if ack.reconnected and self._online:
+                self._ask_at_once(now, line)
 
     def next_timer(self) -> float:
         return self.outbox.soonest if self._online else math.inf
@@ -139,7 +148,9 @@ class Sender:
         if not self._online or now < outbox.soonest:
             return
         for line in outbox.overdue(now):
-            if quiet := list(line.quiet(now, outbox.limits.stall_s, outbox.limits.stall_max_s)):
+            slow = outbox.up_bytes_per_s or line.memory.down_bytes_per_s
+            stall_s = min(outbox.limits.stall_max_s, outbox.limits.stall_s * (SLOW_STALL if slow else 1))
+            if quiet := list(line.quiet(now, stall_s, outbox.limits.stall_max_s)):
                 self._ask(line, quiet)
             outbox.watch(line)
         for cast in outbox.casts.values():
@@ -152,8 +163,7 @@ class Sender:
         """Ask for the state of these letters, of as many as a frame has room for."""
         outbox = self.outbox
         letters = letters[:PROBED]
-        line.probe = line.stream.probes = line.stream.probes + 1
-        line.probe_serial, line.probing = line.serial, True
+        line.probed()
         frame = self._probe(line, letters)
         while len(frame) > outbox.limits.chunk_bytes and len(letters) > 1:
             letters = letters[: len(letters) // 2]
@@ -217,20 +227,23 @@ class Sender:
             self._gather(now, cast)  # a pass has ended with losses
 
     def _line_chunk(self, line: PeerLine) -> bool:
-        if line.in_flight >= min(self.outbox.limits.window_chunks, line.grant) or (found := line.next_chunk()) is None:
+        limits = self.outbox.limits
+        window = line.chunk_window(self.outbox.up_bytes_per_s, limits.window_chunks)
+        if line.in_flight >= min(limits.window_chunks, line.grant) or line.on_the_way >= window or (found := line.next_chunk()) is None:
             return False
         flow, index = found
         flow.sent(index)
-        frame = flow.parcel.frame(index, self.outbox.limits, self._incarnation)
+        frame = flow.parcel.frame(index, limits, self._incarnation, window)
         self.outbox.outputs.append(PublishFrame(line.topic, frame, line.plane, flow.use, len(frame) - CHUNK_HEAD_BYTES))
         return True
 
     def _pass_chunk(self, one: Pass) -> bool:
-        window = self.outbox.limits.window_chunks
+        limits = self.outbox.limits
+        window = window_frames(self.outbox.up_bytes_per_s, one.parcel.chunk, limits.window_chunks)
         index = one.following(window)
         if index is None:
             return False
-        frame = one.parcel.frame(index, self.outbox.limits, self._incarnation)
+        frame = one.parcel.frame(index, limits, self._incarnation, window)
         self.outbox.outputs.append(PublishFrame(one.cast.topic, frame, "cast", one.cast.use, len(frame) - CHUNK_HEAD_BYTES))
         return True
 
@@ -252,6 +265,7 @@ class Sender:
 
     def _offer(self, now: float, line: PeerLine, sending: Sending) -> None:
         del line.offers[sending.id]
+        self.outbox.fit_inline(sending)
         line.serial += 1
         line.unanswered.pop(sending.id, None)
         line.unanswered[sending.id] = line.serial
@@ -261,7 +275,7 @@ class Sender:
         self.outbox.outputs.append(PublishFrame(line.topic, frame, line.plane, sending.content.use, _inside(sending)))
 
     def _offered(self, now: float, sending: Sending) -> None:
-        sending.refused_view, sending.offered_view = None, self.outbox.view
+        sending.refused_view, sending.offered_view, sending.offered_serial = None, self.outbox.view, sending.line.serial
         sending.wait = max(sending.wait, self.outbox.limits.stall_s)
         self.outbox.arm(sending.line, sending, now + sending.wait)
         for flow in sending.flows:

@@ -10,11 +10,22 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from fog_common.transfer import sizing
 from fog_common.transfer.endpoint import BlobMeta, TransferLimits
+from fog_common.transfer.sizing import LinkRates
 from support.few import draws
 from support.letternet import KIND, Net, Site, Weather, content
 
 pytestmark = pytest.mark.thorough
+
+
+@pytest.fixture(autouse=True, scope="module")
+def tiny_frames():
+    """Let slow links cut even these small blobs anew."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sizing, "MIN_FRAME_BYTES", 1024)
+        yield
+
 
 weathers = st.builds(
     Weather,
@@ -26,11 +37,11 @@ weathers = st.builds(
 )
 limits = st.builds(
     TransferLimits,
-    chunk_bytes=st.sampled_from([1024, 4096]),
+    chunk_bytes=st.sampled_from([1024, 4096, 8192]),
     inline_bytes=st.sampled_from([0, 500, 5000]),
     window_chunks=st.sampled_from([2, 4, 16]),
 )
-BLIPS = ["cut", "freeze", "restart", "cut sender", "restart sender", "smaller chunks", "sweep", "stale"]
+BLIPS = ["cut", "freeze", "restart", "cut sender", "restart sender", "smaller chunks", "sweep", "stale", "uplink", "downlink", "give up"]
 
 
 @dataclass
@@ -77,6 +88,12 @@ class Story:
                 ada.limits = TransferLimits(chunk_bytes=1024, inline_bytes=100, window_chunks=ada.limits.window_chunks)
                 ada.endpoint.set_limits(ada.limits)
                 net.pump(ada)
+            case "uplink":
+                net.sites["ada"].endpoint.set_link(LinkRates(up=self.random.choice([0, 50, 400])))
+            case "downlink":
+                net.sites[node].endpoint.set_link(LinkRates(down=self.random.choice([0, 50, 400])))
+            case "give up":
+                self.give_up(node)
             case "sweep":
                 net.sites[node].blobs.clear()
             case "stale":
@@ -86,6 +103,16 @@ class Story:
     def renew(self) -> None:
         ada = self.net.sites["ada"]
         ada.endpoint.stamp(self.net.now, 2, -1)
+        self.net.pump(ada)
+
+    def give_up(self, node: str) -> None:
+        """The sender forgets the node, as when it is declared gone, and sends again what has not arrived there."""
+        ada, there = self.net.sites["ada"], self.net.sites[node]
+        pending = [key for key, to, _, _ in ada.endpoint.pending() if to == node]
+        ada.endpoint.forget_peer(node)
+        for key in pending:
+            body, blobs = self.want[key, node]
+            ada.endpoint.send(self.net.now, there.address, content("s", "x", body, *blobs), key)
         self.net.pump(ada)
 
     def restart_sender(self) -> None:

@@ -1,0 +1,55 @@
+"""What has arrived from one peer for messages that were dropped, so that the same blobs go on where they stopped if they are offered again. Pure.
+
+Nothing here expires, because a peer may be away for any time. Instead an entry makes way once the peer has gone on with other blobs.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from fog_common.transfer.assembly import Assembly
+
+MAX_ENTRIES: Final = 256
+MAX_OVERLAP_BYTES: Final = 8 << 20
+"""An entry stays until as many bytes of other blobs have arrived as it holds, or this many. So a large model is never held twice."""
+
+
+class Leftovers:
+    __slots__ = ("_entries", "_received", "_soonest")
+
+    def __init__(self) -> None:
+        self._entries: dict[str, tuple[Assembly | memoryview, int]] = {}
+        """Digest -> (the partial or complete blob, the value of `_received` at which it goes)."""
+        self._received = 0
+        self._soonest = 0
+
+    def __contains__(self, digest: object) -> bool:
+        return digest in self._entries
+
+    def keep(self, digest: str, blob: Assembly | memoryview) -> None:
+        held_bytes = blob.held_bytes if isinstance(blob, Assembly) else len(blob)
+        if not held_bytes:
+            return
+        self._entries[digest] = (blob, self._received + min(held_bytes, MAX_OVERLAP_BYTES))
+        self._soonest = 0
+        if len(self._entries) > MAX_ENTRIES:
+            del self._entries[next(iter(self._entries))]
+
+    def take(self, digest: str, size_bytes: int) -> Assembly | memoryview | None:
+        """Remove and return what there is of a blob with this name and size."""
+        if digest not in self._entries:
+            return None
+        blob, _ = self._entries.pop(digest)
+        return blob if size_bytes == (blob.size if isinstance(blob, Assembly) else len(blob)) else None
+
+    def received(self, size_bytes: int) -> None:
+        """Record new bytes of another blob."""
+        self._received += size_bytes
+        if self._entries and self._received > self._soonest:
+            self._entries = {digest: entry for digest, entry in self._entries.items() if entry[1] >= self._received}
+            self._soonest = min((until for _, until in self._entries.values()), default=0)
+
+    def clear(self) -> bool:
+        """Drop everything; returns whether there was anything."""
+        entries, self._entries = self._entries, {}
+        return bool(entries)

@@ -1,0 +1,283 @@
+"""Blobs go on where they stopped, and their chunks follow the rate of the link."""
+
+import msgspec
+import pytest
+
+from fog_common import buffers
+from fog_common.program.spill import SpillFolder
+from fog_common.transfer import frames
+from fog_common.transfer.endpoint import Endpoint, Transfer, TransferLimits
+from fog_common.transfer.sizing import MIN_FRAME_BYTES, LinkRates
+from support.endpoints import SMALL, chunk_of, group, noise, only, pair
+from support.letternet import JOB, Net, content
+
+BLOB = noise(200_000)
+MODEL = noise(3_000_000, 1)
+THIN = 8_000
+
+
+class Tap:
+    """Counts the chunks that reach a node. While `budget` is not None, the link is down once that many have passed."""
+
+    def __init__(self, net, node="bob", budget=None):
+        self.node, self.budget, self.sizes = node, budget, []
+        net.lose = self
+
+    def __call__(self, frame, receiver):
+        if receiver != self.node:
+            return False
+        if self.budget == 0:
+            return True
+        if chunk_of(frame) is not None:
+            self.sizes.append(len(frame.payload) - frames.CHUNK_HEAD_BYTES)
+            self.budget = None if self.budget is None else self.budget - 1
+        return False
+
+
+def send(net, ada, bob, *blobs, key=1):
+    ada.endpoint.send(net.now, bob.address, content("s", "t", b"", *blobs), key)
+
+
+@pytest.mark.parametrize("name", ["", "~ada-1-1"], ids=["hash", "one-time name"])
+@pytest.mark.parametrize("away_s", [30.0, 7 * 86_400.0])
+def test_a_message_that_is_sent_anew_goes_on_where_it_stopped(name, away_s):
+    net = Net()
+    ada, bob = pair(net, SMALL)
+    tap, blob = Tap(net, budget=30), ada.add(BLOB, name)
+    send(net, ada, bob, blob)
+    net.run(1.0)
+    ada.endpoint.forget_peer("bob")
+    net.at(away_s, lambda: None)
+    net.run(away_s)
+    tap.budget = None
+    send(net, ada, bob, blob, key=2)
+    net.run(away_s + 10)
+    assert only(bob) == BLOB
+    assert sum(tap.sizes) == len(BLOB)
+
+
+def test_a_message_that_the_receiver_has_forgotten_meanwhile_goes_on_too():
+    net = Net()
+    ada, bob = pair(net, SMALL)
+    tap = Tap(net, budget=30)
+    send(net, ada, bob, ada.add(BLOB))
+    net.run(3 * SMALL.idle_s)
+    assert bob.endpoint.counters["idle_dropped"] == 1
+    tap.budget = None
+    net.run(4 * SMALL.idle_s)
+    assert only(bob) == BLOB
+    assert sum(tap.sizes) == len(BLOB)
+
+
+def test_complete_blobs_of_an_unfinished_message_are_not_sent_again():
+    net = Net()
+    ada, bob = pair(net, SMALL)
+    tap, blobs = Tap(net, budget=30), (ada.add(noise(20_000, 2)), ada.add(BLOB))
+    send(net, ada, bob, *blobs)
+    net.run(1.0)
+    ada.endpoint.cancel(1)
+    bob.blobs.clear()
+    tap.budget = None
+    send(net, ada, bob, *blobs, key=2)
+    net.run(10.0)
+    assert ada.acked == [(2, "bob")]
+    assert sum(tap.sizes) == 20_000 + len(BLOB)
+
+
+def test_a_message_that_was_refused_for_its_view_is_not_sent_again():
+    net = Net()
+    ada, bob = pair(net, SMALL)
+    net.decide = lambda site, letter: "accept" if letter.view == 2 else "stale_view"
+    tap = Tap(net)
+    send(net, ada, bob, ada.add(BLOB))
+    net.run(10.0)
+    bob.blobs.clear()
+    ada.endpoint.stamp(net.now, 2, -1)
+    net.run(20.0)
+    assert ada.acked == [(1, "bob")]
+    assert sum(tap.sizes) == len(BLOB)
+
+
+def test_what_is_left_over_makes_way_when_the_sender_goes_on_with_other_blobs():
+    net = Net()
+    ada, bob = pair(net, SMALL)
+    tap, old = Tap(net, budget=30), ada.add(BLOB)
+    send(net, ada, bob, old)
+    net.run(1.0)
+    ada.endpoint.cancel(1)
+    tap.budget = None
+    send(net, ada, bob, ada.add(noise(len(BLOB), 3)), key=2)
+    net.run(10.0)
+    tap.sizes.clear()
+    send(net, ada, bob, old, key=3)
+    net.run(20.0)
+    assert sum(tap.sizes) == len(BLOB)
+
+
+def test_a_receiver_that_is_back_says_so_and_is_served_before_the_next_probe():
+    net = Net()
+    ada, bob = pair(net, SMALL)
+    send(net, ada, bob, ada.add(BLOB))
+    net.run(0.05)
+    net.cut("bob", back_at=95.0)
+    net.run(96.0)
+    assert only(bob) == BLOB
+
+
+def test_chunks_and_window_follow_the_senders_uplink():
+    net = Net(delay_s=0.3)
+    ada, bob = pair(net)
+    ada.endpoint.set_link(LinkRates(up=THIN))
+    tap = Tap(net)
+    send(net, ada, bob, ada.add(BLOB))
+    net.run(0.1)
+    assert max(tap.sizes) < MIN_FRAME_BYTES
+    assert 4 * THIN < sum(tap.sizes) <= 8 * THIN
+    net.run()
+    assert only(bob) == BLOB
+    assert "probes" not in ada.endpoint.counters
+
+
+@pytest.mark.parametrize("streamed", [False, True], ids=["in memory", "in a file"])
+@pytest.mark.parametrize("first", [0, THIN], ids=["to smaller chunks", "to larger chunks"])
+def test_a_blob_is_cut_anew_when_the_link_changes_and_keeps_what_has_arrived(first, streamed, tmp_path, monkeypatch):
+    net = Net()
+    ada, bob = pair(net, TransferLimits(window_chunks=4))
+    if streamed:
+        monkeypatch.setattr(buffers, "LARGE_BYTES", 1000)
+        bob.endpoint = Endpoint(bob.address, "main", JOB, 1, bob.blobs, bob.limits, bob.address_of, space=SpillFolder(tmp_path))
+    ada.endpoint.set_link(LinkRates(up=first))
+    tap = Tap(net)
+    send(net, ada, bob, ada.add(MODEL))
+    net.run(0.025)
+    ada.endpoint.set_link(LinkRates(up=THIN - first))
+    net.run()
+    assert only(bob) == MODEL
+    early, late = tap.sizes[0], tap.sizes[-2]
+    assert (early > 30 * late) if not first else (late > 30 * early)
+    assert len(MODEL) <= sum(tap.sizes) < len(MODEL) + late
+
+
+def test_a_new_cut_whose_offer_is_lost_is_offered_again():
+    net = Net()
+    ada, bob = pair(net, TransferLimits(window_chunks=4))
+    send(net, ada, bob, ada.add(MODEL))
+    net.run(0.005)
+    ada.endpoint.set_link(LinkRates(up=THIN))
+    lost = []
+
+    def lose(frame, receiver):
+        if not lost and chunk_of(frame) is None and isinstance(frames.decode(frame.payload, 1 << 20), frames.Offer):
+            lost.append(frame)
+            ada.endpoint.connected(net.now)  # any probe, whose answer says that the letter is known
+            return True
+        return False
+
+    net.lose = lose
+    net.run()
+    assert lost
+    assert only(bob) == MODEL
+
+
+def test_a_broadcast_reaches_a_member_behind_a_thin_flapping_downlink():
+    net = Net()
+    ada, members = group(net, 4)
+    thin = members[0]
+    thin.endpoint.set_link(LinkRates(down=THIN))
+    healthy_bytes = []
+
+    def lose(frame, receiver):
+        if receiver == "n1" and chunk_of(frame) is not None:
+            healthy_bytes.append(len(frame.payload) - frames.CHUNK_HEAD_BYTES)
+        return receiver == "n0" and len(frame.payload) > 20 * THIN  # more than the link carries before it fails
+
+    net.lose = lose
+    ada.endpoint.cast(net.now, "hall", "trainer", [member.address for member in members], content("s", "trainer", b"", ada.add(MODEL)), 1)
+    net.run()
+    assert [only(member) == MODEL for member in members] == [True] * 4
+    assert sum(healthy_bytes) == len(MODEL)
+
+
+def test_a_fast_and_a_thin_member_do_not_cut_a_blob_back_and_forth():
+    net = Net()
+    ada, members = group(net, 2, TransferLimits(window_chunks=4))
+    members[0].endpoint.set_link(LinkRates(down=THIN))
+    ada.endpoint.cast(net.now, "hall", "trainer", [member.address for member in members], content("s", "trainer", b"", ada.add(MODEL)), 1)
+    net.run(20.0)
+    assert [only(member) == MODEL for member in members] == [True] * 2
+
+
+def test_late_answers_to_earlier_probes_repeat_nothing():
+    net = Net(delay_s=20.0)
+    ada, bob = pair(net, SMALL)
+    tap = Tap(net, budget=0)
+    send(net, ada, bob, ada.add(BLOB[:20_000]))
+    net.run(1.0)
+    tap.budget = None
+    net.run()
+    assert ada.endpoint.counters["repeated_letters"] == 1
+    assert sum(tap.sizes) == 20_000
+
+
+def test_a_slow_node_asks_before_it_returns_a_blob_to_where_it_came_from():
+    net = Net()
+    ada, bob = pair(net, SMALL)
+    bob.endpoint.set_link(LinkRates(up=THIN))
+    blob = ada.add(BLOB)
+    send(net, ada, bob, blob)
+    net.run(10.0)
+    tap = Tap(net, "ada")
+    send(net, bob, ada, blob)
+    net.run(20.0)
+    assert (bob.acked, tap.sizes) == ([(1, "ada")], [])
+
+
+def test_small_blobs_leave_the_offers_frame_when_that_never_gets_through():
+    net = Net()
+    ada, bob = pair(net)
+    bob.endpoint.set_link(LinkRates(down=THIN))
+    net.lose = lambda frame, receiver: len(frame.payload) > 3 * MIN_FRAME_BYTES
+    send(net, ada, bob, ada.add(BLOB[:60_000]))
+    net.run()
+    assert only(bob) == BLOB[:60_000]
+
+
+def test_both_ends_report_the_progress():
+    net = Net()
+    ada, bob = pair(net, SMALL)
+    tap = Tap(net, budget=20)
+    send(net, ada, bob, ada.add(BLOB))
+    net.run(1.0)
+    (sent,) = ada.endpoint.transfers()
+    assert (sent.node, sent.sending, sent.size_bytes) == ("bob", True, len(BLOB))
+    assert sum(tap.sizes[: -SMALL.window_chunks // 2]) <= sent.done_bytes <= sum(tap.sizes)  # what was acknowledged
+    assert bob.endpoint.transfers() == [Transfer("ada", False, sum(tap.sizes), len(BLOB))]
+
+
+def test_an_earlier_release_reads_an_ack_that_tells_of_the_link():
+    class OldAck(msgspec.Struct, array_like=True, tag="ack"):
+        incarnation: int
+        of: int
+        number: int
+        echo: int
+        grant: int
+        letters: tuple = ()
+        blobs: tuple = ()
+        more: bool = False
+
+    old = OldAck(1, 2, 3, 4, 5)
+    assert msgspec.msgpack.decode(frames.encode(frames.Ack(1, 2, 3, 4, 5, down_bytes_per_s=THIN))[8:], type=OldAck) == old
+    assert frames.encode(frames.Ack(1, 2, 3, 4, 5))[8:] == msgspec.msgpack.encode(old)
+
+
+@pytest.mark.parametrize(
+    ("measured", "rates"),
+    [
+        ((None, None, 0.001), LinkRates()),
+        ((None, None, 0.08), LinkRates(up=65_536)),
+        ((5e6, 8e3, 0.08), LinkRates(down=8000)),
+        ((5e6, None, 0.001, 50_000), LinkRates(50_000, 50_000)),
+    ],
+)
+def test_a_far_link_counts_as_slow_until_it_is_measured_and_a_cap_counts_as_its_rate(measured, rates):
+    assert LinkRates.of(*measured) == rates
