@@ -1,0 +1,94 @@
+"""A round of one trainer behind a link that keeps dropping, and behind a thin one. `make bench-links` measures the same on real TCP."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import pytest
+
+from fog_common.wire.api.verbs import SetNode
+from foglearn.client import Client
+from foglearn.fleet.broker import find_mosquitto
+from foglearn.fleet.local_fleet import CLOUD_NODE
+from foglearn.fleet.proxy import Proxy, ProxyLink
+from support.broker import needs
+
+from .conftest import SecureFleet
+
+FLAP, THIN = "agent-1", "agent-2"
+KEEPALIVE_S = 4
+
+
+class Site(NamedTuple):
+    fleet: SecureFleet
+    client: Client
+    links: dict[str, ProxyLink]
+
+    def submit(self, node: str, hidden: int) -> str:
+        return self.fleet.submit(
+            self.client,
+            name=node,
+            method={"name": "fedavg", "local_steps": 1},
+            model={"name": "mlp", "hidden": [hidden, hidden]},
+            data={"name": "digits"},
+            train={"rounds": 1},
+            nodes={"select": {"names": [node]}},
+            evaluation={"where": "none"},
+        )
+
+
+def model_bytes(hidden: int) -> int:
+    return 4 * (65 * hidden + (hidden + 1) * hidden + (hidden + 1) * 10)
+
+
+def has_trainer(status: dict[str, Any]) -> bool:
+    return any(task["live"] for task in status["tasks"] if task["role"] == "trainer")
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    needs("mosquitto", find_mosquitto())
+    fleet = SecureFleet(tmp_path_factory.mktemp("fleet"), 2, start_agents=False, coordinator_options={"return_s": 0.5}, log_level="INFO")
+    with Proxy() as proxy, fleet, fleet.client() as client:
+        broker = fleet.broker_config
+        fleet.start_agent(CLOUD_NODE)
+        fleet.start_agent(FLAP, broker={"host": broker.host, "port": proxy.link(FLAP, broker.host, broker.port).port})
+        thin = proxy.link(THIN, broker.host, broker.port, small_buffers=True)
+        fleet.start_agent(THIN, broker={"host": broker.host, "port": thin.port, "keepalive_s": KEEPALIVE_S})
+        fleet.wait_for_nodes(client, 3)
+        for node in (FLAP, THIN):
+            client.ask(SetNode(node, without=("hold_copies",)))
+        yield Site(fleet, client, proxy.links)
+
+
+def test_a_round_goes_on_where_each_outage_stopped_it(site: Site) -> None:
+    """The link carries 0.4 of the needed bytes at a time, so it drops once in the download and once in the upload."""
+    fleet, client, link = site.fleet, site.client, site.links[FLAP]
+    needed = 2 * model_bytes(1400)
+    bytes_before = link.up.bytes + link.down.bytes
+    link.drop_after(int(0.4 * needed))
+    job = site.submit(FLAP, 1400)
+
+    fleet.until(client, job, lambda status: link.is_black_hole and not has_trainer(status), "first outage")
+    link.drop_after(int(0.4 * needed))
+    link.heal()
+    fleet.until(client, job, lambda status: link.is_black_hole and not has_trainer(status), "second outage")
+    link.heal()
+    fleet.finished(client, job)
+
+    assert needed < link.up.bytes + link.down.bytes - bytes_before < 1.3 * needed
+
+
+def test_an_upload_that_outlasts_two_keepalives_keeps_its_connection(site: Site) -> None:
+    fleet, client, link = site.fleet, site.client, site.links[THIN]
+    size, bytes_before = model_bytes(220), link.up.bytes
+    link.shape(rate_bytes_s=size / (3 * KEEPALIVE_S), down_rate_bytes_s=0)
+    job = site.submit(THIN, 220)
+    fleet.until(client, job, lambda status: link.up.bytes - bytes_before > size / 4, "upload")
+    connections = link.accepted
+
+    fleet.until(client, job, lambda status: status["state"] == "finished" or link.accepted > connections, "finished")
+
+    assert link.accepted == connections
+    assert size < link.up.bytes - bytes_before < 1.3 * size
