@@ -38,6 +38,8 @@ CYCLES: Final = 48
 """Drawn for each link, after which they repeat."""
 MAX_HOST_MODELS: Final = 30
 INSPECT_EVERY_S: Final = 10
+LONG_TRAINING_S: Final = (120.0, 300.0)
+"""Where rounds go on without the bad node, they must be long enough for it to return several times."""
 
 
 class Traffic(Struct, frozen=True):
@@ -60,6 +62,8 @@ class LinkScenario(Struct, frozen=True):
     end: Traffic = Traffic(down=1)
     compression: int = 1
     """The model has so many times the bytes of an update."""
+    train_s: tuple[float, ...] = (1.0, 20.0, 120.0)
+    """A seed chooses one of these times for a training."""
 
     @property
     def rounds(self) -> int:
@@ -92,8 +96,8 @@ SCENARIOS: Final = {
     for scenario in (
         LinkScenario("link-star", STAR, ONE, ("node-1",)),
         LinkScenario("link-pair", STAR, TWO, ("node-1", "node-2")),
-        LinkScenario("link-among-healthy", STAR, THREE, ("node-1",)),
-        LinkScenario("link-quorum", WITH_QUORUM, THREE, ("node-1",)),
+        LinkScenario("link-among-healthy", STAR, THREE, ("node-1",), train_s=LONG_TRAINING_S),
+        LinkScenario("link-quorum", WITH_QUORUM, THREE, ("node-1",), train_s=(20.0, 120.0)),
         # the last replica has the whole model
         LinkScenario("link-compressed", COMPRESSED, ONE, ("node-1",), end=Traffic(down=5), compression=4),
         # the trainer holds the server's replicas, which have the optimiser's state beside the model
@@ -104,7 +108,7 @@ SCENARIOS: Final = {
         LinkScenario("link-tree", TREE, ONE_SITE, ("thing-1", "thing-2"), Traffic(up=1, down=2)),
         # a head sends the model to each member, their mean to the root, and a replica with both
         LinkScenario("link-tree-head", TREE, TWO_SITES, ("edge-1",), Traffic(up=5, down=3)),
-        LinkScenario("link-gossip", GOSSIP, TWO, ("node-1",), start=Traffic(down=1), end=Traffic(up=1)),
+        LinkScenario("link-gossip", GOSSIP, TWO, ("node-1",), start=Traffic(down=1), end=Traffic(up=1), train_s=LONG_TRAINING_S),
     )
 }
 
@@ -145,7 +149,7 @@ def conditions_of(scenario: LinkScenario, seed: int) -> Conditions:
         up, down = rng.choice([(narrow, wide), (narrow, wide), (wide, narrow), (narrow, narrow)])
         link = LinkModel(up_bytes_s=up, down_bytes_s=down, latency_s=0.3 if thin else 0.04)
         links[node] = LinkSchedule(link, _cycles(rng, on_s) if flaps else ())
-    return Conditions(update_bytes, rng.choice([1.0, 20.0, 120.0]), links)
+    return Conditions(update_bytes, rng.choice(scenario.train_s), links)
 
 
 def _cycles(rng: random.Random, on_s: float) -> tuple[Cycle, ...]:
