@@ -38,6 +38,8 @@ class Packet(NamedTuple):
     sent_at: float
     arrives_at: float | None
     """None if it was dropped."""
+    port: int
+    """The node's port, which tells the connections apart."""
     ip_bytes: int
     payload_bytes: int
     new_bytes: int
@@ -128,7 +130,7 @@ class Shaper:
         arrives_at = self._arrival(direction, len(data), now) if self._nat_passes(port, now) else None
         if arrives_at is not None:
             direction.in_flight.append((arrives_at, data))
-        packet = Packet(now, arrives_at, len(data), payload_bytes, new_bytes)
+        packet = Packet(now, arrives_at, port, len(data), payload_bytes, new_bytes)
         direction.packets.append(packet)
         direction.ip_bytes += len(data)
         direction.full_packets += packet.is_full

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass
 
 from bench.links.shaper import BULK_PACKETS, Direction, Shaper
@@ -49,8 +50,10 @@ class Traffic:
         raise Failed(f"the link carried only {arrived} of the model's {size} bytes")
 
     def upload(self, download_size: int) -> tuple[float, float]:
-        """Return when the first full packet after the download was sent, and when the last one arrived."""
+        """Return when the first full packet after the download was sent, and when the last one arrived, on the busiest connection."""
         packets = self.shaper.up.between(self.download(download_size)[1] - self.shaper.link.rtt_ms / 1000, self.ended_at)
+        port = Counter(packet.port for packet in packets if packet.is_full).most_common(1)[0][0]
+        packets = [packet for packet in packets if packet.port == port]
         start = next(packet.sent_at for packet in packets if packet.is_full)
         full_size = max(packet.ip_bytes for packet in packets)
         return start, max(packet.arrives_at or 0.0 for packet in packets if packet.ip_bytes == full_size)

@@ -16,8 +16,8 @@ from bench.links.shaper import Direction, Packet
 from bench.links.traffic import Traffic
 
 
-def full(sent_at: float, *, lost: bool = False, repeated: bool = False) -> Packet:
-    return Packet(sent_at, None if lost else sent_at + 0.04, 1500, 1448, 0 if repeated else 1448)
+def full(sent_at: float, *, lost: bool = False, repeated: bool = False, port: int = 1) -> Packet:
+    return Packet(sent_at, None if lost else sent_at + 0.04, port, 1500, 1448, 0 if repeated else 1448)
 
 
 def traffic(down: list[Packet], up: list[Packet], ended_at: float) -> Traffic:
@@ -36,6 +36,10 @@ def test_a_download_ends_with_its_last_retransmission_and_dropped_packets_count_
     assert measured.download(3 * 1448) == (0, 5.04)
     assert measured.upload(3 * 1448) == (6, 9.04)
     assert measured.all_ip_bytes == 7 * 1500
+
+
+def test_a_later_report_of_the_agent_does_not_lengthen_the_upload() -> None:
+    assert traffic([full(0)], [full(1), full(2), full(8, port=2)], ended_at=10).upload(1448) == (1, 2.04)
 
 
 def test_a_window_without_a_transfer_counts_in_full() -> None:
