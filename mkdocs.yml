@@ -85,6 +85,7 @@ nav:
           - how-to/enrol.md
           - how-to/tls.md
           - how-to/agent.md
+          - how-to/links.md
           - how-to/coordinator.md
           - how-to/cluster.md
           - how-to/web-page.md

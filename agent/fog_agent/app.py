@@ -62,6 +62,7 @@ def run(config: AgentConfig, doubts: Sequence[str] = (), blank: Sequence[str] = 
     nonce = secrets.token_hex(6)
     limits = AgentLimits(
         heartbeat_s=config.heartbeat_s,
+        metered=config.link == "metered",
         max_workers=config.max_workers,
         memory_mb=config.memory_mb,
         drain_s=config.drain_s,

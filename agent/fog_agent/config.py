@@ -30,6 +30,7 @@ from fog_common.identity.config import IdentityConfig
 from fog_common.identity.files import located
 from fog_common.ids import Id
 from fog_common.openings import openings
+from fog_common.wire.link import LinkKind
 from fog_common.wire.serving import Provider
 
 Module = Annotated[
@@ -42,10 +43,11 @@ Module = Annotated[
 Seconds = Annotated[float, Meta(gt=0, le=86_400)]
 _LIST: Final = ("allows all", "List those that are allowed, write `[]` to allow none, or remove the key to allow all")
 _CIRCLE: Final = ("adds no restriction", "Name `sites` or `nodes`, write `{}` to allow nobody, or remove the key")
+_NUMBER: Final = ("sets no limit", "Give a number, or remove the key")
 OPENINGS: Final = {
     **{f"policy.{key}": _LIST for key in ("operators", "jobs", "methods")},
     **{f"policy.{key}": _CIRCLE for key in ("rows_to", "rows_from", "activations_to", "datasets.*.rows_to", "datasets.*.rows_from")},
-    **{f"policy.day.{key}": ("sets no limit", "Give a number, or remove the key") for key in ("bytes", "joules", "hours")},
+    **{f"policy.{key}": _NUMBER for key in ("day.bytes", "day.joules", "day.hours", "month.bytes", "max_kbit")},
     "identity": ("accepts jobs that are not sealed", "Name `ca`, `certificate` and `key`, or remove the key"),
 }
 """Keys that open access if they have no value; see fog_common.openings."""
@@ -86,7 +88,7 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     The module must be installed next to foglearn or be on the agent's `PYTHONPATH`. The agent's working directory is not searched.
     """
     policy: Policy = Policy()
-    """Which jobs may run on this node, who may receive its samples, and how much it may use in a day. The agent enforces the policy whatever the
+    """Which jobs may run on this node, who may receive its samples, and how much it may use. The agent enforces the policy whatever the
     coordinator places here. A key that is left out allows everything, except `modules` and `capture`. So does a key without a value, but the
     agent warns of it, and `fog-agent check` refuses it.
 
@@ -99,6 +101,9 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     labels: dict[Id, Annotated[str, Meta(max_length=64)]] = {}
     """Free-form labels, such as `{room: "12"}`. A job can select nodes by them."""
 
+    link: LinkKind = "normal"
+    """Set `metered` if the link to the broker is paid by the byte. The node then sends a heartbeat only every 45 s unless it trains or downloads,
+    and does not probe its link. `fogctl node set --link metered` does the same from the centre, but cannot undo this key."""
     links: dict[Id, DeclaredLink] = {}
     """Direct links to other nodes, by node name. Placement uses them instead of its estimate from the two nodes' links to the broker. Each entry
     describes the direction from this node to the other."""
@@ -121,9 +126,9 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """Set this if other agents run on the same machine, as in `fogctl demo`. Time spent waiting for a processor then does not make the node look
     slow, and predictions divide the cores among the agents."""
     link_probe_kb: Annotated[int, Meta(ge=0, le=256)] = 64
-    """The size in KiB of the probes that measure the link's bandwidth. The node sends them to itself through the broker, at start-up and then
-    hourly while no job runs. `0` turns off these probes and the check of the broker's message size limit, so set `broker.max_payload_bytes` if
-    the broker has one."""
+    """The size in KiB of the probes that measure the link's bandwidth. The node sends them to itself through the broker, once at start-up
+    unless its link is metered, and when a transfer is stuck. `0` turns off these probes and the check of the broker's message size limit, so set
+    `broker.max_payload_bytes` if the broker has one."""
     chunk_bytes: Annotated[int, Meta(ge=1024, le=262_144)] = 262_144
     """The largest piece of a tensor in one MQTT message. The agent checks whether the broker delivers messages of this size, and halves it as
     needed, down to 4 KiB."""
@@ -151,8 +156,8 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """How the node measures or models its energy use."""
     metrics: bool = True
     """Whether to measure load, memory, energy and the work of the workers, and report them in heartbeats. With `false`, heartbeats carry only the
-    tasks, the byte counts and the speed of the node and its link, so placement and budgets of time and bytes still work. `metrics_port` and
-    `policy.day.joules` need `true`."""
+    tasks, the counts of bytes and requests, and the speed of the node and its link, so placement and budgets of time and bytes still work.
+    `metrics_port` and `policy.day.joules` need `true`."""
     metrics_port: Annotated[int, Meta(ge=0, le=65_535)] = 0
     """The port on 127.0.0.1 at which the agent serves this node's Prometheus metrics. The coordinator exports the same series, so do not add the
     two together. `0` turns it off."""

@@ -7,19 +7,23 @@ the node serves by its stored `Assignments` until the coordinator speaks.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from random import Random
 from typing import TYPE_CHECKING, Final
 
-from msgspec import UNSET, Struct
+from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
 from fog_agent.assignments import Assignments, Stored, takes_requests
 from fog_agent.effects import Effect, MeasureData, Renew, Say, SendLog, Speak, StoreTerm
 from fog_agent.link import LinkProbe
+from fog_agent.link_monitor import AGENT, LinkMonitor
 from fog_agent.presence import COALESCE_S, Herald, earliest
 from fog_agent.supervised import Slot, answers
 from fog_agent.supervisor import AgentLimits, Supervisor
+from fog_agent.traffic import Date
+from fog_agent.worker.frames import LinkTerms
+from fog_common.bus.base import LinkStats
 from fog_common.errors import WireError
 from fog_common.ids import COORDINATOR, is_id
 from fog_common.telemetry.speed import SPEED_GAUGES, speed_facts
@@ -27,6 +31,7 @@ from fog_common.wire.contents import Contents
 from fog_common.wire.data_stats import StatsAnswer, StatsQuery
 from fog_common.wire.devices import DeviceTable
 from fog_common.wire.enrolment import Renewal
+from fog_common.wire.link import LinkKind, TransferState
 from fog_common.wire.logs import LogPiece, LogQuery
 from fog_common.wire.messages import (
     MOST_WARNINGS,
@@ -37,6 +42,7 @@ from fog_common.wire.messages import (
     DesiredJob,
     Goodbye,
     Heartbeat,
+    HeartbeatDelta,
     Identify,
     Presence,
     Probe,
@@ -52,6 +58,7 @@ from fog_common.wire.types import LARGEST
 
 if TYPE_CHECKING:
     from fog_agent.file_cache import FileCache
+    from fog_common.files.fetch import FileFetch
     from fog_common.files.store import FileStore
 
 KEPT: Final = 4
@@ -84,6 +91,10 @@ class StatsDesk:
 
 HIGHEST: Final = LARGEST // 2
 """Incarnation from which a job may be told to go on: there must be room for those that follow."""
+STUCK_S: Final = 30.0
+"""Time without progress, on one connection, after which a transfer makes the agent probe its broker."""
+RATE_NEWS_S: Final = 600.0
+"""Shortest time between two announcements of a rate that transfers have measured."""
 
 
 class Sample(Struct, frozen=True):
@@ -133,6 +144,10 @@ class AgentCore:
         self._asked_for: set[str] = set()
         """Jobs whose tables the next announcement carries."""
         self._warnings: dict[str, str] = {}
+        self.link = LinkMonitor(limits.policy)
+        self._told_link: LinkKind | UnsetType | None = None
+        """Of the last Desired; None before the first."""
+        self._connected_at = self._rate_news_at = now
 
     # -- out ---------------------------------------------------------------------------------
 
@@ -177,6 +192,27 @@ class AgentCore:
         """Seconds of the last measured round trip to the broker; None before the first."""
         return self._probe.rtt_s
 
+    @property
+    def metered(self) -> bool:
+        """By the node's own configuration, or by an operator's word."""
+        return self._supervisor.limits.metered or self._told_link == "metered"
+
+    @property
+    def slow(self) -> bool:
+        """Whether the last heartbeat has announced a long pause."""
+        return self._herald.slow
+
+    @property
+    def sends_deltas(self) -> bool:
+        """Whether the coordinator is known to understand a HeartbeatDelta."""
+        return isinstance(self._told_link, str)
+
+    @property
+    def link_terms(self) -> LinkTerms:
+        """What the connections have to keep to. Training workers and the download share the cap equally."""
+        cap = self._supervisor.limits.policy.max_bytes_per_s
+        return LinkTerms(self.metered, cap and cap / max(1, self._supervisor.training + (self._download is not None)))
+
     # -- in ----------------------------------------------------------------------------------
 
     def on_start(self, stored: Stored, now: float) -> None:
@@ -187,7 +223,7 @@ class AgentCore:
         for name, table in serving.items():
             self._devices = table.devices or self._devices
             self._effects.append(Say(f"resuming the stored deployment job={name}"))
-        self._open_files(serving)
+        self._open_files(serving, now)
         self._supervisor.run(serving, now)
 
     def on_stored(self, job: str, why: str, now: float) -> None:
@@ -209,17 +245,30 @@ class AgentCore:
 
     def on_connected(self, now: float, max_payload: int = 0) -> None:
         """max_payload: largest payload that the broker announces, in bytes; 0 = unknown."""
-        self._herald.on_connected(now)
+        self._herald.on_connected(now, hurried=self._transfers_much)
         self._probe.on_connected(max_payload)
-        self._max_payload = max_payload
-        if (files := self._files) is not None:
-            files.on_connected(now)
+        self._max_payload, self._connected_at = max_payload, now
 
     def on_disconnected(self, now: float, why: str = "") -> None:
         """The connection is lost: workers go on, and a drain waits for the broker, up to its limit."""
         self._herald.on_disconnected()
         self._probe.on_disconnected()
         self._supervisor.on_disconnected()
+        if (files := self._supervisor.files) is not None:
+            files.on_disconnected()
+
+    def on_link(self, stats: LinkStats, today: Date, now: float) -> None:
+        """The agent's own connection has measured this."""
+        downloads = []
+        if (download := self._download) is not None and (slot := self._supervisor.owner(download.file)) is not None:
+            downloads.append(TransferState(slot.job, COORDINATOR, False, download.have_bytes, download.file.size_bytes))
+        self.link.count.on_date(now, today)
+        self.link.on_stats(now, AGENT, stats, downloads)
+        self._link_changed(now)
+
+    def on_worker_link(self, job: str, stats: LinkStats, transfers: Iterable[TransferState], now: float) -> None:
+        self.link.on_stats(now, job, stats, transfers)
+        self._link_changed(now)
 
     def on_message(self, message: Control, sender: str, now: float) -> None:
         """sender: user in the topic, which the broker's access list guarantees."""
@@ -228,7 +277,7 @@ class AgentCore:
                 self._own_presence(message, now)
         elif isinstance(message, Probe) and sender == self.node:
             if (rate := self._probe.on_probe(message, now)) is not None:
-                self._learn(now, bandwidth_bytes_s=rate)
+                self._learn(now, bandwidth_bytes_s=self._capped(rate))
             self._limited(now)
         elif sender != COORDINATOR:
             self.rejected += 1
@@ -248,6 +297,9 @@ class AgentCore:
         """A payload of the coordinator about a stored file. WireError for a malformed one."""
         if (files := self._files) is not None:
             self._supervisor.warden.on_fetched(now, len(payload))
+            if files.download is not None and (slot := self._supervisor.owner(files.download.file)) is not None:
+                slot.downloaded_bytes += len(payload)
+            self._fit(files)
             if files.on_frame(now, payload):
                 self._files_changed(now)
 
@@ -264,6 +316,7 @@ class AgentCore:
         """code: exit status, or minus the signal. hint: more, for a person (last line of the log, out of memory)."""
         answered = job in self._told and self.slots[job].stop_by is None and answers(self.slots[job].state)
         self._supervisor.on_exited(job, incarnation, code, now, hint)
+        self.link.on_worker_ended(job)
         if answered and (stored := self._assignments.fallback(job)) is not None:  # the next worker would wait for a download
             self._depart(self._told | {job: stored}, now)
 
@@ -334,6 +387,23 @@ class AgentCore:
             if self.connected:
                 self._herald.announce_by(now + COALESCE_S)
 
+    def _link_changed(self, now: float) -> None:
+        if (refusal := self.link.count.refusal) != self._supervisor.month_refusal:
+            self._supervisor.on_month(refusal, now)
+            self.on_warning("month", refusal, now)
+        known, measured = self.profile.bandwidth_bytes_s, self.link.bandwidth_bytes_per_s
+        rate = self._capped(measured) if measured else known or self._supervisor.limits.policy.max_bytes_per_s
+        if rate and (not known or (now >= self._rate_news_at + RATE_NEWS_S and not known / 2 < rate < known * 2)):
+            self._rate_news_at = now
+            self._learn(now, bandwidth_bytes_s=rate)
+        stuck = min(self.link.still_s(now), now - self._connected_at) >= STUCK_S or (self._download is not None and self._download.stalled)
+        if stuck and self.connected:
+            self._probe.on_stuck(now)
+
+    def _capped(self, bytes_per_s: float) -> float:
+        """Return the part of this rate that training may use."""
+        return min(bytes_per_s, self._supervisor.limits.policy.max_bytes_per_s or bytes_per_s)
+
     def _limited(self, now: float) -> None:
         """Announce a change of the length up to which the broker passes messages on."""
         if (most := self._probe.payload_bytes) != self.profile.payload_bytes:
@@ -362,6 +432,7 @@ class AgentCore:
             return
         if (files := self._files) is not None:
             files.payload_bytes = smallest(self._max_payload, self.profile.payload_bytes)
+            self._fit(files)
             if files.on_timer(now):
                 self._files_changed(now)
         self._supervisor.on_timer(now, self.connected)
@@ -381,6 +452,33 @@ class AgentCore:
         files = self._supervisor.files
         return files if files is not None and not self._supervisor.warden.spent() else None
 
+    @property
+    def _download(self) -> FileFetch | None:
+        return None if (files := self._files) is None else files.download
+
+    @property
+    def _transfers_much(self) -> bool:
+        """Whether the node trains or downloads, beside which heartbeats cost little."""
+        return self._supervisor.training > 0 or self._download is not None
+
+    def _fit(self, files: FileCache) -> None:
+        cap = self._supervisor.limits.policy.max_bytes_per_s
+        files.rtt_s, files.max_bytes_per_s = self._probe.shortest_s or 0.0, cap and cap / (self._supervisor.training + 1)
+
+    def _follow_link(self, link: LinkKind | UnsetType, now: float) -> None:
+        """Take the coordinator's word on the link."""
+        was_metered, self._told_link = self.metered, link
+        if self.metered and not was_metered:
+            self._probe.cancel()
+        if self.metered != was_metered or self._may_be_slow != self._herald.slow:
+            self._herald.changed(now)
+        too_old = "`link: metered` saves little, because the coordinator is too old for it; upgrade the coordinator"
+        self.on_warning("link", too_old if self.metered and link is UNSET else "", now)
+
+    @property
+    def _may_be_slow(self) -> bool:
+        return self.metered and self._told_link is not UNSET and not self._transfers_much and not self.draining
+
     def _apply(self, desired: Desired, now: float) -> None:
         if desired.term is not UNSET and desired.term != self._term:
             self._herald.changed(now)  # the heartbeat tells every coordinator which term counts
@@ -396,6 +494,8 @@ class AgentCore:
             self._coordinator = desired.nonce
         if desired.revoked:
             self.on_shut_out("it is revoked; enrol it under another name", now)
+        else:
+            self._follow_link(desired.link, now)
         known = self._told
         try:
             told = {job.job: expanded(job, known.get(job.job)) for job in filter(self._sound, desired.jobs)}
@@ -409,7 +509,7 @@ class AgentCore:
         self._desired = desired.number
         if self.draining and (desired.release or not wanted):
             self._supervisor.leave(now, "released")
-        self._open_files(wanted)
+        self._open_files(wanted, now)
         news |= self._supervisor.on_desired(wanted, now, {*desired.paused, *desired.untouched}, desired.removed)
         news |= self._store(desired, [*(wanted[name] for name in told), *paused])
         if news or self.draining:
@@ -435,12 +535,13 @@ class AgentCore:
     def _with_devices(self, job: DesiredJob) -> DesiredJob:
         return replace(job, devices=self._devices) if takes_requests(job) else job
 
-    def _open_files(self, wanted: dict[str, DesiredJob]) -> None:
+    def _open_files(self, wanted: dict[str, DesiredJob], now: float) -> None:
         if self._supervisor.files is None and any(job.all_files for job in wanted.values()):
             from fog_agent.file_cache import FileCache
 
             store = self._open_store() if self._open_store is not None else None
             self._supervisor.files = FileCache(store, self._effects, bool(self.profile.certificate), self._supervisor.limits.sealed_only)
+            self._supervisor.files.bar(now, self._supervisor.month_refusal)
 
     def _has(self, release: Release) -> bool:
         files = self._supervisor.files
@@ -473,7 +574,7 @@ class AgentCore:
         trip = self._herald.on_presence(presence, now, self._supervisor.leaving)
         if trip is not None:
             self._probe.trip(trip)
-            self._probe.start(now, self.profile.bandwidth_bytes_s is not None, any(slot.running for slot in self.slots.values()))
+            self._probe.start(now, self.profile.bandwidth_bytes_s is not None, frugal=self.metered or bool(self._supervisor.month_refusal))
 
     def _announce(self, now: float) -> None:
         if self.draining:
@@ -482,10 +583,19 @@ class AgentCore:
         self._asked_for = set()
         profile = replace(self.profile, rtt_s=self._probe.shortest_s)
         self._effects.append(Speak(Announce(self.node, self.nonce, profile, tables, ended=self._assignments.ends)))
+        self._herald.slow = self._may_be_slow
         self._herald.show(now)
         self._beat(now)
+        if (files := self._supervisor.files) is not None:
+            files.on_connected(now)
 
     def _beat(self, now: float) -> None:
+        idle = not (self.draining or self._download is not None or any(slot.running for slot in self.slots.values()))
+        if idle and self.sends_deltas and self._herald.may_be_empty and self._herald.slow == self._may_be_slow:
+            self._herald.beaten(now, again=False)
+            self._effects.append(Speak(HeartbeatDelta()))
+            return
+        self._herald.slow = self._may_be_slow
         last = self._supervisor.take_last_words()
         self._herald.beaten(now, again=bool(last))  # the next heartbeat reports that these workers are gone
         gauges, counters = dict(self.sample.gauges), dict(self.sample.counters)
@@ -507,5 +617,7 @@ class AgentCore:
             held=self._assignments.held({*self.slots, *(state.job for state in last)}),
             ledgers=self.ledgers or UNSET,
             term=self._term or UNSET,
+            link=self.link.report(self.metered, self.link.transfers(now)) or UNSET,
+            slow=self._herald.slow or UNSET,
         )
         self._effects.append(Speak(heartbeat))

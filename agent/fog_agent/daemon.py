@@ -25,10 +25,13 @@ from fog_agent.node.gauges import Gauges
 from fog_agent.node.ledgers import LedgerWatch
 from fog_agent.node.logfile import LogFile
 from fog_agent.node.state import StateDir
+from fog_agent.node.traffic_file import TrafficFile
 from fog_agent.node.unsealing import Unsealed, unseal_later
 from fog_agent.process.workers import Ended, Reported, WorkerEvent, Workers
 from fog_agent.supervisor import CANNOT_START
+from fog_agent.traffic import Date
 from fog_agent.training_policy import Governor
+from fog_agent.worker.frames import LinkTerms
 from fog_common.bus.base import Bus, BusEvent, Connected, Disconnected, Received
 from fog_common.errors import WireError
 from fog_common.program.inbox import Inbox, StopAsked
@@ -70,6 +73,9 @@ class Daemon:
         self._state, self._workers, self._gauges, self._profile, self._clock = state, workers, gauges, profile, clock
         self._assignments = AssignmentFiles(state.folder, config.fleet, config.node)
         self._ledgers = LedgerWatch(config, state.folder)
+        self._traffic_file = TrafficFile(state.folder)
+        core.link.count.traffic, core.link.absence = self._traffic_file.traffic, self._traffic_file.absence
+        self._link_terms = LinkTerms()
         self._left = False
         self._sample_at = self._sampled_at = self._expire_at = 0.0
         self._governor = Governor(config.policy.training)
@@ -81,7 +87,9 @@ class Daemon:
     def run(self) -> int:
         """Until SIGTERM and the end of the drain. 0."""
         config = self._config
+        self._measure_link(self._clock())
         self._core.on_start(self._assignments.read(), self._clock())
+        self._keep_link_terms()
         self._bus.subscribe(*self._exchange.filters, qos=1)
         self._bus.start()
         notify("READY=1", "STATUS=connecting")
@@ -101,6 +109,8 @@ class Daemon:
         finally:
             self._workers.kill_all()
             self._bus.close(self._exchange.farewell)
+            self._measure_link(self._clock())
+            self._traffic_file.save(self._core.link.count.traffic, stopped=self._left)
             self._state.close()
         log.info("stopped node=%s", config.node)
         return 0
@@ -114,16 +124,18 @@ class Daemon:
                 if refused:
                     log.error("this node receives nothing from the coordinator: the broker refuses %s; correct its access list", ", ".join(refused))
                 self._core.on_profile(self._profile())
+                self._measure_link(now)
                 self._exchange.on_bus(now, item)
             case Disconnected():
                 self._exchange.on_bus(now, item)
             case Received():
                 self._receive(item, now)
-            case Reported(job, state, urgent):
+            case Reported(job, state, urgent, link, transfers):
                 if self._config.metrics and self._gauges.on_worker(state):
                     self._sample_at = now
                 self._governor.on_worker(now, state)
                 self._core.on_worker_state(job, state, urgent, now)
+                self._core.on_worker_link(job, link, transfers, now)
             case Ended(job, incarnation, code, hint):
                 self._workers.ended(job)
                 self._sample_at = now  # the next heartbeat is the last one that counts for the job
@@ -174,6 +186,7 @@ class Daemon:
             resident = self._workers.resident_bytes() if measures or limited else {}
             if measures:
                 self._measure(now, resident)
+            self._measure_link(now)
             self._core.on_memory(resident, now)
             self._core.ledgers = self._ledgers.states()
             self._core.on_warning("disk", self._state.trouble(), now)
@@ -196,6 +209,10 @@ class Daemon:
             self._status = status
             notify(status)
 
+    def _measure_link(self, now: float) -> None:
+        self._core.on_link(self._bus.stats, Date(*time.localtime()[:3]), now)
+        self._traffic_file.save_if_due(now, self._core.link.count.traffic)
+
     def _measure(self, now: float, resident: dict[str, int]) -> None:
         core, gauges = self._core, self._gauges
         try:
@@ -211,7 +228,14 @@ class Daemon:
 
     # -- out ---------------------------------------------------------------------------------
 
+    def _keep_link_terms(self) -> None:
+        if (terms := self._core.link_terms) != self._link_terms:
+            self._link_terms = terms
+            self._bus.set_keepalive(terms.keepalive_s(self._config.broker))
+            self._workers.set_link(terms)
+
     def _perform(self, now: float) -> None:
+        self._keep_link_terms()
         unsaved: set[str] = set()
         while effects := self._core.take():
             for effect in effects:

@@ -14,8 +14,9 @@ from fog_common.bus.base import BusEvent, Connected, Disconnected, Received, Wil
 from fog_common.ids import COORDINATOR
 from fog_common.wire import messages, topics
 from fog_common.wire.data_stats import StatsAnswer
+from fog_common.wire.heartbeat_delta import DeltaWriter
 from fog_common.wire.logs import LogPiece
-from fog_common.wire.messages import Control, Heartbeat, Presence, Probe
+from fog_common.wire.messages import Announce, Control, Heartbeat, HeartbeatDelta, Presence, Probe
 from fog_common.wire.parts import ControlCodec, smallest
 
 Spoken = Speak | ShowPresence | ProbeLink | SendFileFrame
@@ -38,6 +39,7 @@ class AgentExchange:
         node, site = core.node, core.profile.site
         self._core = core
         self._codec = ControlCodec(core.nonce)
+        self._deltas = DeltaWriter()
         self._max_payload = 0
         """Largest payload that the broker announces, in bytes; 0 = unknown."""
         self._presence = topics.PRESENCE.at(fleet=fleet, node=node)
@@ -60,9 +62,14 @@ class AgentExchange:
     def messages(self, effect: Spoken) -> list[Outgoing]:
         """What to publish, in this order. TooLarge for a message that no broker takes, even in parts."""
         match effect:
+            case Speak(Heartbeat() | HeartbeatDelta() as heartbeat):
+                # The next heartbeat replaces a lost one. A slow one has QoS 1, because its acknowledgement spares the connection a ping.
+                return self._outgoing(self._outbox, self._shortened(heartbeat), qos=int(self._core.slow))
             case Speak(message):
-                # The next heartbeat replaces a lost one, and a lost piece or answer is asked for again; nothing replaces the others.
-                return self._outgoing(self._outbox, message, qos=0 if isinstance(message, Heartbeat | LogPiece | StatsAnswer) else 1)
+                if isinstance(message, Announce):
+                    self._deltas.reset()
+                # A lost piece or answer is asked for again; nothing replaces the others.
+                return self._outgoing(self._outbox, message, qos=0 if isinstance(message, LogPiece | StatsAnswer) else 1)
             case ShowPresence(presence):
                 return self._outgoing(self._presence, presence, qos=1, retain=True)
             case SendFileFrame(payload):
@@ -101,6 +108,13 @@ class AgentExchange:
         self._core.on_message(message, route.sender, now)
         if isinstance(message, Probe):
             self._codec.connected(smallest(self._max_payload, self._core.profile.payload_bytes))
+
+    def _shortened(self, heartbeat: Heartbeat | HeartbeatDelta) -> Heartbeat | HeartbeatDelta:
+        if isinstance(heartbeat, HeartbeatDelta):
+            return heartbeat
+        if not self._core.sends_deltas:
+            self._deltas.reset()
+        return self._deltas.shortened(heartbeat, smallest(self._max_payload, self._core.profile.payload_bytes))
 
     def _outgoing(self, topic: str, message: Control, qos: int, retain: bool = False) -> list[Outgoing]:
         return [Outgoing(topic, payload, qos, retain) for payload in self._codec.payloads(message)]

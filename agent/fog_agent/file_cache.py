@@ -54,16 +54,30 @@ class FileCache:
         """The file whose pieces are asked for; checks of others go on beside it."""
         self.payload_bytes = 0
         """As in PieceQuery."""
+        self.rtt_s = 0.0
+        self.max_bytes_per_s: float | None = None
+        """As in FileFetch."""
+        self._offline = False
+        self._barred = ""
+        """Why nothing may be fetched."""
 
     # -- out ---------------------------------------------------------------------------------
 
     def has(self, file: StoredFile) -> bool:
         return (wanted := self._wanted.get(file)) is not None and wanted.present
 
+    @property
+    def download(self) -> FileFetch | None:
+        """The try that is under way."""
+        return None if self._fetching is None else self._fetching.fetch
+
     def lacking(self, files: Iterable[StoredFile]) -> tuple[FileState, ...]:
         """The state of those that are wanted and not present."""
         absent = (wanted for file in files if (wanted := self._wanted.get(file)) is not None and not wanted.present)
-        return tuple(each.state if each.fetch is None else replace(each.state, have_bytes=each.fetch.have_bytes) for each in absent)
+        return tuple(
+            replace(each.state, why=self._barred or each.state.why) if each.fetch is None else replace(each.state, have_bytes=each.fetch.have_bytes)
+            for each in absent
+        )
 
     def blocked(self, job: DesiredJob) -> tuple[str, bool]:
         """(why the job's worker cannot start yet, or ''; True if the node refuses the job for that)."""
@@ -85,9 +99,9 @@ class FileCache:
         return replace(job, deployment=replace(deployment, active=active, standby=standby, others=tuple(others)))
 
     def next_timer(self) -> float | None:
-        times = (
-            each.fetch.next_timer() if each.fetch is not None else each.due if self._fetching is None else None for each in self._wanted.values()
-        )
+        times = [each.fetch.next_timer() for each in self._wanted.values() if each.fetch is not None and self._may_run(each.fetch)]
+        if self._may_begin:
+            times += [each.due for each in self._wanted.values() if each.fetch is None]
         return min((time for time in times if time is not None), default=None)
 
     # -- in ----------------------------------------------------------------------------------
@@ -110,13 +124,26 @@ class FileCache:
                 wanted.fetch, wanted.due = FileFetch(now, self._store, file, check_first=True, terms=self._terms), None
 
     def on_connected(self, now: float) -> None:
-        if self._fetching is not None and self._fetching.fetch is not None:
-            self._fetching.fetch.on_connected(now)
+        """Call once the coordinator can know of the connection: it sends nothing to a node that is offline."""
+        if self._offline and (download := self.download) is not None:
+            download.on_connected(now)
+        self._offline = False
+
+    def on_disconnected(self) -> None:
+        self._offline = True
+
+    def bar(self, now: float, reason: str) -> None:
+        """Fetch nothing for this reason, or with '' go on where the download stopped. Files that are here are still checked."""
+        self._barred = reason
+        if reason and (wanted := self._fetching) is not None and wanted.fetch is not None:
+            wanted.state = replace(wanted.state, have_bytes=wanted.fetch.have_bytes)
+            self._fetching, wanted.fetch, wanted.due = None, None, now
 
     def on_frame(self, now: float, payload: bytes) -> bool:
         """A payload of the coordinator; returns whether a try has ended. WireError for a malformed one."""
         if (wanted := self._fetching) is None or wanted.fetch is None:
             return False
+        self._fit(wanted.fetch)
         wanted.fetch.on_frame(now, payload)
         return self._settle(now, wanted, wanted.fetch)
 
@@ -135,15 +162,25 @@ class FileCache:
         ended = False
         self._give_way(now)
         for file, wanted in self._wanted.items():
-            if self._fetching is None and wanted.due is not None and now >= wanted.due:
+            if self._may_begin and wanted.due is not None and now >= wanted.due:
                 self._fetching, wanted.fetch, wanted.due = wanted, FileFetch(now, self._store, file, terms=self._terms), None
-            if (fetch := wanted.fetch) is not None:
-                fetch.payload_bytes = self.payload_bytes
+            if (fetch := wanted.fetch) is not None and self._may_run(fetch):
+                self._fit(fetch)
                 fetch.on_timer(now)
                 ended |= self._settle(now, wanted, fetch)
         return ended
 
     # -- inside ------------------------------------------------------------------------------
+
+    @property
+    def _may_begin(self) -> bool:
+        return self._fetching is None and not self._barred
+
+    def _may_run(self, fetch: FileFetch) -> bool:
+        return not (self._offline and fetch.awaits_piece)
+
+    def _fit(self, fetch: FileFetch) -> None:
+        fetch.payload_bytes, fetch.rtt_s, fetch.max_bytes_per_s = self.payload_bytes, self.rtt_s, self.max_bytes_per_s
 
     def _want(self, now: float, files: Iterable[StoredFile]) -> None:
         before = self._wanted
@@ -159,7 +196,7 @@ class FileCache:
 
     def _give_way(self, now: float) -> None:
         wanted = self._fetching
-        stalled = wanted is not None and wanted.fetch is not None and now >= wanted.fetch.progress_at + GIVE_WAY_S
+        stalled = not self._offline and wanted is not None and wanted.fetch is not None and now >= wanted.fetch.progress_at + GIVE_WAY_S
         if wanted is not None and stalled and any(each.due is not None and now >= each.due for each in self._wanted.values()):
             self._fetching, wanted.fetch, wanted.due = None, None, now
             self._wanted[wanted.state.file] = self._wanted.pop(wanted.state.file)

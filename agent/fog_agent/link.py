@@ -1,4 +1,4 @@
-"""Measurement of this node's link: round trip, rate, and the largest message that its broker passes on. Pure."""
+"""Probes of this node's link: a first round trip and rate for placement, and the largest message that its broker passes on. Pure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from fog_common.wire import messages
 from fog_common.wire.messages import Probe
 
 PROBE_AGAIN_S: Final = 3600.0
-"""Seconds between two measurements."""
+"""Shortest time between two measurements for stuck transfers."""
 PROBE_FINE_S: Final = 0.004
 """A probe whose bytes take less than this is repeated with more bytes."""
 PROBE_MOST: Final = 256 * 1024
@@ -42,7 +42,8 @@ class LinkProbe:
         """Longest message that came back, if the broker drops longer ones; 0 = it drops none of a chunk's length, as far as is known."""
         self._size, self._chunk, self._effects = size, chunk, effects
         self._trips: tuple[float, ...] = ()
-        self._probed_at: float | None = None
+        self._probed = self._interrupted = False
+        self._suspected_at: float | None = None
         self._sent = (0, 0.0, 0)
         """(number, time, bytes) of the last probe; 0 bytes: it came back."""
         self._fresh = False
@@ -71,23 +72,37 @@ class LinkProbe:
     def on_disconnected(self) -> None:
         """A broker may also close the connection on which a message is too long."""
         if self._sent[2] > PROBE_EMPTY and self._chunk:
-            self._probed_at = None
+            self._interrupted = True
             self._miss()
         self._sent = (self._sent[0], 0.0, 0)
         self._overtaken.clear()
 
-    def start(self, now: float, known: bool, busy: bool) -> None:
-        """Begin a measurement if one is due: at every chance until the rate is `known`; then on a new connection if the node is `busy` or the
-        broker had a limit; and hourly while the node is not busy."""
+    def start(self, now: float, known: bool, frugal: bool) -> None:
+        """Begin a measurement if the last one was interrupted. Unless the node is `frugal`, also begin the first one, further ones until the
+        rate is `known`, and one on each new connection to a broker that had a limit."""
+        wanted = not self._probed or not known or (self._fresh and self.payload_bytes > 0)
+        if self._interrupted or (wanted and not frugal):
+            self._begin(now)
+
+    def on_stuck(self, now: float) -> None:
+        """A transfer makes no progress, perhaps because the broker of this connection drops its chunks."""
+        if self._fresh and self._chunk and (self._suspected_at is None or now - self._suspected_at >= PROBE_AGAIN_S):
+            self._suspected_at = now
+            self._begin(now)
+
+    def cancel(self) -> None:
+        """Give up a measurement that has not sent a long probe yet."""
+        if self._sent[2] == PROBE_EMPTY:
+            self._sent, self._fresh = (self._sent[0], 0.0, 0), True
+
+    def _begin(self, now: float) -> None:
         if not self._size:
             return
-        anew = self._fresh and self._chunk > 0 and (busy or self.payload_bytes > 0)
-        if self._probed_at is None or not known or anew or (now - self._probed_at >= PROBE_AGAIN_S and not busy):
-            if self._probed_at is not None:
-                self._dropped = self._missed = 0
-            self._fresh, self._passed, self._probed_at = False, 0, now
-            self._overtaken.clear()
-            self._send(PROBE_EMPTY, now)
+        if not self._interrupted:
+            self._dropped = self._missed = 0
+        self._fresh, self._passed, self._probed, self._interrupted = False, 0, True, False
+        self._overtaken.clear()
+        self._send(PROBE_EMPTY, now)
 
     def on_probe(self, probe: Probe, now: float) -> float | None:
         """Go on after an echo; returns bytes per second once they are known, otherwise None.

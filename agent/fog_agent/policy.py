@@ -12,6 +12,8 @@
       secure_aggregation: true               # it trains only in such jobs
       privacy_budgets: {gait: {epsilon: 8}}  # what all jobs together may spend of a data set
       day: {bytes: 2e9, hours: 8}
+      month: {bytes: 5e8}                    # all that its link carries for foglearn
+      max_kbit: 500                          # of training and downloads
       modules: {keys: [ssh-ed25519 AAAA…]}   # whose shipped code may run here
 
 A key that is left out allows all, except `capture` and `modules`. The last alone also holds against a forged coordinator: operators, sites and tables are its word.
@@ -29,6 +31,7 @@ from msgspec.structs import replace
 
 from fog_agent.module_trust import ModuleTrust
 from fog_agent.monitor.config import CapturePolicy
+from fog_agent.traffic import MonthLimits
 from fog_agent.training_policy import TrainingPolicy
 from fog_common.errors import ConfigError
 from fog_common.ids import Id
@@ -80,6 +83,12 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     At a limit, all workers stop and the node refuses jobs. Tasks that can move do so, rounds continue without the others, and a job that has not
     started fails. On the next day the workers resume from their last checkpoints.
     """
+    month: MonthLimits = MonthLimits()
+    """A limit on all bytes of the node in a month. The count survives restarts. At the limit, training and downloads stop until the next month,
+    while serving and heartbeats go on."""
+    max_kbit: Annotated[float, Meta(ge=16, le=1e9)] | None = None
+    """The rate in kbit/s that training and downloads may use in each direction, all together. Heartbeats and serving are not limited. `null`
+    means no limit."""
     logs: bool = True
     """Whether operators may read the logs of this node's workers with `fogctl job logs --node`. A log can contain values from the node's data."""
     modules: ModuleTrust = ModuleTrust()
@@ -197,6 +206,10 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         return ""
 
     @property
+    def max_bytes_per_s(self) -> float | None:
+        return None if self.max_kbit is None else 125.0 * self.max_kbit
+
+    @property
     def rows(self) -> RowPolicies:
         """With whom the node shares rows."""
         return RowPolicies(self.rows_to, self.rows_from, self.datasets, self.activations_to)
@@ -207,6 +220,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         said = [f"{name} {_list(value)}" for name in ("operators", "jobs", "methods") if (value := getattr(self, name)) is not None]
         said += [*_circles(self), *(f"{text} for {name}" for name, own in self.datasets.items() for text in _circles(own))]
         said += [f"{value:g} {name} a day" for name in DayLimits.__struct_fields__ if (value := getattr(self.day, name)) is not None]
+        said += [f"{self.month.bytes / 1e6:g} MB a month"] if self.month.bytes else []
+        said += [f"{self.max_kbit:g} kbit/s for training and downloads"] if self.max_kbit else []
         said += [f"withholds {_list(self.withhold)}"] if self.withhold else []
         said += ["trains only with secure aggregation"] * self.secure_aggregation
         said += [f"a budget of ε {budget.epsilon:g} for {name}" for name, budget in self.privacy_budgets.items()]

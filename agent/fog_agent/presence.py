@@ -7,12 +7,17 @@ from random import Random
 from typing import Final
 
 from fog_agent.effects import Effect, Say, ShowPresence
+from fog_common.wire.link import SLOW_HEARTBEAT_S
 from fog_common.wire.messages import Presence
 
 COALESCE_S: Final = 0.05
 """Urgent changes within this time share a heartbeat."""
-REFRESH_S: Final = 60.0
+REFRESH_S: Final = 300.0
 """Seconds between publications of the presence; its echo also measures the round trip to the broker."""
+SLOW_REFRESH_S: Final = 3600.0
+HURRIED_SPREAD_S: Final = 0.25
+REPORT_EVERY: Final = 4
+"""Of an idle node's heartbeats, one in so many carries its measurements."""
 
 
 def earliest(times: Iterable[float | None]) -> float | None:
@@ -33,6 +38,10 @@ class Herald:
         self.connected = False
         self.met = False
         """The node was connected at least once."""
+        self.slow = False
+        """The node saves bytes by sending less often; see SLOW_HEARTBEAT_S."""
+        self._calm = 0
+        """Heartbeats since the last change."""
         self._heartbeat_s, self._random, self._effects = heartbeat_s, random, effects
         self._announce_at: float | None = None
         self._beat_at: float | None = None
@@ -43,10 +52,13 @@ class Herald:
         times = (self._announce_at, self._beat_at, self._refresh_at) if self.connected else ()
         return earliest(times)
 
-    def on_connected(self, now: float) -> None:
-        """Announce soon: at once after the start, jittered after a loss, so that a fleet does not announce all at once."""
+    def on_connected(self, now: float, hurried: bool = False) -> None:
+        """Announce soon: at once after the start, jittered after a loss, so that a fleet does not announce all at once.
+
+        hurried: a transfer waits for the announcement, and the link may not last.
+        """
         self.connected = True
-        spread = min(2.0, self._heartbeat_s / 2) if self.met else 0.05
+        spread = min(HURRIED_SPREAD_S if hurried else 2.0, self._heartbeat_s / 2) if self.met else 0.05
         self.met = True
         self.announce_by(now + self._random.uniform(0.0, spread))
 
@@ -72,9 +84,11 @@ class Herald:
             self.announce_by(now + self._random.uniform(0.0, COALESCE_S))
 
     def announce_by(self, when: float) -> None:
+        self._calm = 0
         self._announce_at = when if self._announce_at is None else min(self._announce_at, when)
 
     def beat_by(self, when: float) -> None:
+        self._calm = 0
         if self.connected and self._announce_at is None:  # an announcement brings a heartbeat with it
             self._beat_at = when if self._beat_at is None else min(self._beat_at, when)
 
@@ -97,11 +111,18 @@ class Herald:
         """Whether a heartbeat is due now."""
         return self.connected and self._beat_at is not None and now >= self._beat_at
 
+    @property
+    def may_be_empty(self) -> bool:
+        """Whether the heartbeat that is due need not report anything. A change is reported twice, in case one heartbeat is lost."""
+        return self._calm > 1 and self._calm % REPORT_EVERY != 1
+
     def show(self, now: float) -> None:
         self._effects.append(ShowPresence(Presence(self.node, self.nonce, online=True, site=self.site)))
         self._asked_at = now
-        self._refresh_at = now + REFRESH_S * self._random.uniform(0.9, 1.1)
+        self._refresh_at = now + (SLOW_REFRESH_S if self.slow else REFRESH_S) * self._random.uniform(0.9, 1.1)
 
     def beaten(self, now: float, again: bool) -> None:
         """A heartbeat was sent. again: the next one follows at once, otherwise after heartbeat_s."""
-        self._beat_at = now + (COALESCE_S if again else self._heartbeat_s * self._random.uniform(0.9, 1.1))
+        self._calm = 0 if again else self._calm + 1
+        interval_s = max(self._heartbeat_s, SLOW_HEARTBEAT_S) if self.slow else self._heartbeat_s
+        self._beat_at = now + (COALESCE_S if again else interval_s * self._random.uniform(0.9, 1.1))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from fog_agent.config import AgentConfig
 from fog_agent.core import AgentCore
 from fog_common.telemetry.exposition import CONTENT_TYPE, Exposition
-from fog_common.telemetry.metrics import Samples, add_node, add_worker
+from fog_common.telemetry.metrics import Samples, add_link, add_node, add_worker
 from fog_common.telemetry.pages import Page, Pages
 from fog_common.telemetry.requests import REQUESTS, add_requests
 
@@ -37,4 +37,5 @@ def samples_of(config: AgentConfig, core: AgentCore) -> Samples:
     elif bandwidths := [state.gauges["bandwidth_bytes_per_second"] for state in states if "bandwidth_bytes_per_second" in state.gauges]:
         gauges["bandwidth_bytes_per_second"] = max(bandwidths)
     add_node(samples, config.node, config.site, gauges, sample.counters)
+    add_link(samples, config.node, config.site, core.link.report(core.metered))
     return samples

@@ -7,6 +7,7 @@ from typing import Any, Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from fog_common.wire.link import DOWNLOADED
 from fog_common.wire.messages import DesiredJob, WorkerState
 from fog_common.wire.serving import FileState
 from fog_common.wire.text import printable
@@ -58,6 +59,13 @@ class Slot(Struct):
     serves: bool = False
     unstarted: bool = False
     """Its last worker could not be started."""
+    downloaded_bytes: int = 0
+    reported_bytes: int = 0
+    """What has arrived for the job's files under this incarnation, and how much of that a heartbeat has reported."""
+
+
+def with_downloads(state: WorkerState, slot: Slot) -> WorkerState:
+    return replace(state, counters=state.counters | {DOWNLOADED: float(slot.downloaded_bytes)}) if slot.downloaded_bytes else state
 
 
 def worker_state(slot: Slot, now: float, fetching: tuple[FileState, ...] = ()) -> WorkerState:
@@ -67,6 +75,7 @@ def worker_state(slot: Slot, now: float, fetching: tuple[FileState, ...] = ()) -
     state = replace(
         _state(slot, now), submitted_at=submitted_at, partial=slot.desired is not None and slot.desired.placement.partial, fetching=fetching
     )
+    state = with_downloads(state, slot)
     if slot.serves and slot.desired is not None and not state.view:  # a coordinator with an older journal must not take the node back
         state = replace(state, view=slot.desired.placement.view)
     if all(len(problem) <= PROBLEM and problem.isprintable() for problem in state.problems[:PROBLEMS]) and len(state.problems) <= PROBLEMS:

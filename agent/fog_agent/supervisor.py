@@ -19,9 +19,9 @@ from fog_agent.effects import AssignWorker, Effect, Exit, KillWorker, Say, Start
 from fog_agent.policy import Policy, with_needed_files
 from fog_agent.presence import earliest
 from fog_agent.remains import Remains
-from fog_agent.supervised import Slot, exit_reason, failed_versions, memory_need_mb, versions_of, worker_state
+from fog_agent.supervised import Slot, exit_reason, failed_versions, memory_need_mb, versions_of, with_downloads, worker_state
 from fog_common.wire.messages import DesiredJob, WorkerState
-from fog_common.wire.serving import FileState
+from fog_common.wire.serving import FileState, StoredFile
 
 if TYPE_CHECKING:
     from fog_agent.file_cache import FileCache
@@ -117,6 +117,7 @@ class AgentLimits(Struct, frozen=True):
     """The part of the agent's configuration that its core uses."""
 
     heartbeat_s: float = 5.0
+    metered: bool = False
     max_workers: int = 1
     memory_mb: int = 0
     drain_s: float = 20.0
@@ -153,6 +154,8 @@ class Supervisor:
         self.warden = Warden(node, limits.policy)
         self.files: FileCache | None = None
         """Set by the core when a job first names a file."""
+        self.month_refusal = ""
+        """Why only serving goes on; '' while the month's bytes are not used up."""
         self.draining = False
         self.leaving = False
         self.exited = False
@@ -179,9 +182,19 @@ class Supervisor:
         """One state per job, for the heartbeat; the marks of past rounds are returned once."""
         states = tuple(worker_state(slot, now, self._lacking(slot)) for slot in self.slots.values())
         for slot in self.slots.values():
+            slot.reported_bytes = slot.downloaded_bytes
             if slot.state is not None:
                 slot.state = replace(slot.state, usage=slot.state.usage.newest(1))
         return states
+
+    @property
+    def training(self) -> int:
+        """Number of running workers that do not serve."""
+        return sum(slot.running and not slot.serves for slot in self.slots.values())
+
+    def owner(self, file: StoredFile) -> Slot | None:
+        """Return the first job that needs this file."""
+        return next((slot for slot in self.slots.values() if slot.desired is not None and file in slot.desired.all_files), None)
 
     def take_last_words(self) -> tuple[WorkerState, ...]:
         """Last states of workers that have ended in order, each returned once."""
@@ -231,6 +244,16 @@ class Supervisor:
         self._reconcile(now)
         return news
 
+    def on_month(self, refusal: str, now: float) -> None:
+        """The month's bytes are used up, or with '' a new month has begun."""
+        for slot in self.slots.values():
+            if self.month_refusal and slot.reason == self.month_refusal:
+                slot.retry_at = 0.0
+        self.month_refusal = refusal
+        if self.files is not None:
+            self.files.bar(now, refusal)
+        self._reconcile(now)
+
     def on_files(self, now: float) -> None:
         """A file has come, has failed, or was found damaged."""
         for slot in self.slots.values():
@@ -279,7 +302,7 @@ class Supervisor:
         if slot.desired is None:
             del self.slots[job]
             if slot.state is not None:
-                self._last_words.append(replace(slot.state, submitted_at=slot.submitted_at))
+                self._last_words.append(with_downloads(replace(slot.state, submitted_at=slot.submitted_at), slot))
             self._effects.append(Say(f"worker ended job={job}"))
         elif asked and not slot.killed:  # the job was stopped, then wanted again
             slot.retry_at = 0.0
@@ -371,7 +394,7 @@ class Supervisor:
         self.warden.on_time(now, any(slot.running for slot in self.slots.values()))
         spent = self.warden.spent()
         for slot in self.slots.values():
-            if slot.running and slot.stop_by is None and (slot.desired is None or self.leaving or spent):
+            if slot.running and slot.stop_by is None and (slot.desired is None or self.leaving or spent or self._over_month(slot)):
                 slot.stop_by = now + self.limits.stop_s
                 self._effects.append(StopWorker(slot.job))
         if self.leaving:
@@ -390,7 +413,7 @@ class Supervisor:
                 # refused, so that tasks that can move do so, and a job that has not begun does not wait for a day
                 slot.retry_at, slot.reason, slot.refused, slot.state = self.warden.renews_at, spent, True, None
                 continue
-            forbidden = self.warden.refusal(slot.desired)
+            forbidden = self.warden.refusal(slot.desired) or self._over_month(slot)
             slot.barred = bool(forbidden)
             blocked, final = (forbidden, True) if forbidden else self._blocked(slot, now)
             if blocked:
@@ -400,6 +423,9 @@ class Supervisor:
                 slot.retry_at = now + BACKOFF_MAX_S if final else 0.0  # a job that waits is tried again when another worker ends
                 continue
             self._start(slot, slot.desired, now)
+
+    def _over_month(self, slot: Slot) -> str:
+        return "" if slot.serves else self.month_refusal
 
     def _blocked(self, slot: Slot, now: float) -> tuple[str, bool]:
         """(reason for which this job cannot start now, or ''; True if waiting does not help)."""
@@ -435,6 +461,7 @@ class Supervisor:
         if leaps:
             slot.incarnation += self._random.randrange(LEAP)
         slot.submitted_at = desired.submitted_at
+        slot.downloaded_bytes, slot.reported_bytes = slot.downloaded_bytes - slot.reported_bytes, 0  # each incarnation counts from 0
         self._remains.begin(desired, slot.incarnation, needed=not leaps)
         self.warden.on_time(now, running=True)
         slot.running, slot.started_at, slot.start_s, slot.state = True, now, None, None

@@ -13,6 +13,7 @@ import paho.mqtt.client as paho
 from paho.mqtt.enums import CallbackAPIVersion
 from paho.mqtt.reasoncodes import ReasonCode
 
+from bench.wiretap import Wiretap
 from fog_common.bus.base import BrokerConfig
 
 PATIENCE_S: Final = 30.0
@@ -32,6 +33,7 @@ class Someone:
         """absent: the broker keeps a session, and messages with QoS 1, while this client is away."""
         self.user = user
         self.heard: list[Heard] = []
+        self._wiretap = Wiretap()
         self.refused = ""
         """Reason for which the broker does not take the connection."""
         self._news = threading.Condition()
@@ -105,7 +107,7 @@ class Someone:
 
     def _message(self, client: paho.Client, data: object, message: paho.MQTTMessage) -> None:
         with self._news:
-            self.heard.append(Heard(message.topic, bytes(message.payload)))
+            self.heard.append(Heard(message.topic, self._wiretap.plain(message.topic, bytes(message.payload))))
             self._news.notify_all()
 
     def _disconnected(self, client: paho.Client, data: object, flags: object, reason: ReasonCode, properties: object) -> None:

@@ -15,7 +15,7 @@ from fog_common.runtime.effects import Result
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, PAUSED, WAITING
 from fog_common.wire.api.trust import NodeRecord, OperatorRole
-from fog_common.wire.messages import Announce, Goodbye, Heartbeat, Identify, Placement, Presence, Reply
+from fog_common.wire.messages import Announce, Goodbye, Heartbeat, HeartbeatDelta, Identify, Placement, Presence, Reply
 from fog_common.wire.tensors import Buffer
 from fog_coordinator.accounts.idle import judge
 from fog_coordinator.accounts.intake import Intake
@@ -204,6 +204,12 @@ class Core:
         self.enrolments.renew(now, node)
         self._fleet_state.tell_changed(now)
 
+    def on_delta(self, now: float, name: str, delta: HeartbeatDelta) -> None:
+        """A delta from which no heartbeat can be made: it is empty, or its keyframe is missing."""
+        self.begin(now)
+        if not self.registry.alive(now, name) or delta.data:
+            self._identify(now, name, delta.site)
+
     def on_broker_users(self, now: float, payload: bytes | UserListing) -> None:
         """As BrokerUsers.on_response."""
         self.broker_users.on_response(now, payload)
@@ -373,6 +379,12 @@ class Core:
         node.drain = not undo
         self._fleet_state.out.write(node.row())
         self._leaving(now, node)
+
+    def set_metered(self, now: float, node: Node, metered: bool) -> None:
+        self._story.add(now, "record", node.node, text=f"link {'metered' if metered else 'normal'}")
+        node.metered = metered
+        self._fleet_state.out.write(node.row())
+        self._fleet_state.desk.changed(node.node, renew=True)
 
     def admit(self, now: float, name: str, record: NodeRecord) -> None:
         """An operator's word on a node."""

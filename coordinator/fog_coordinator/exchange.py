@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, Received
@@ -18,11 +18,11 @@ from fog_common.errors import TooLarge, WireError
 from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.sealing.sealer import Sealer
 from fog_common.transfer.blobs import Space
-from fog_common.wire import topics
+from fog_common.wire import heartbeat_delta, topics
 from fog_common.wire.data_stats import StatsAnswer
 from fog_common.wire.enrolment import EnrolRequest
 from fog_common.wire.logs import LogPiece
-from fog_common.wire.messages import Announce, Control, Desired, Goodbye, Heartbeat, Presence, Reply, Request
+from fog_common.wire.messages import Announce, Control, Desired, Goodbye, Heartbeat, HeartbeatDelta, Presence, Reply, Request
 from fog_common.wire.parts import MAX_MESSAGE_BYTES, ControlCodec, smallest
 from fog_coordinator.accounts.own_models import believed_models
 from fog_coordinator.accounts.rate_limit import RateLimit
@@ -137,8 +137,9 @@ class Exchange:
         node = self._core.registry.get(effect.node)
         self._codec.connected(smallest(self._max_payload, node.profile.payload_bytes if node is not None else 0))
         message = effect.message
-        if isinstance(message, Desired) and not message.revoked and (term := self._core.term.told(effect.node)):
-            message = replace(message, term=term)
+        if isinstance(message, Desired) and not message.revoked:
+            link = "metered" if node is not None and node.metered else "normal"
+            message = replace(message, term=self._core.term.told(effect.node) or UNSET, link=link)
         try:
             return [(topic, payload) for payload in self._codec.payloads(message)]
         except TooLarge as error:
@@ -321,6 +322,11 @@ class Exchange:
             verbs.answer(core, now, user, session, message)
             self._asked = None
             return
+        if (node := core.registry.get(route.sender)) is not None:
+            if isinstance(message, HeartbeatDelta) and message.data:
+                message = heartbeat_delta.expanded(message, node.keyframe) or message
+            elif isinstance(message, Heartbeat) and len(payload) <= heartbeat_delta.MAX_KEYFRAME_BYTES:
+                node.keyframe = bytes(payload)
         if isinstance(message, Presence | Announce | Heartbeat | Goodbye | LogPiece | StatsAnswer) and (
             message.node != route.sender or message.node == COORDINATOR
         ):
@@ -340,6 +346,8 @@ class Exchange:
                 core.on_announce(now, message)
             case Heartbeat() if route.kind == topics.CONTROL:
                 core.on_heartbeat(now, message)
+            case HeartbeatDelta() if route.kind == topics.CONTROL and route.sender != COORDINATOR:
+                core.on_delta(now, route.sender, message)
             case Goodbye() if route.kind == topics.CONTROL:
                 core.on_goodbye(now, message)
             case LogPiece() if route.kind == topics.CONTROL:

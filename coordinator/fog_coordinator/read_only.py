@@ -14,7 +14,7 @@ from fog_common.wire import topics
 from fog_common.wire.data_stats import StatsQuery
 from fog_common.wire.enrolment import EnrolAnswer, EnrolRequest
 from fog_common.wire.logs import LogQuery
-from fog_common.wire.messages import Announce, Control, Goodbye, Heartbeat, Identify, Presence
+from fog_common.wire.messages import Announce, Control, Goodbye, Heartbeat, HeartbeatDelta, Identify, Presence
 from fog_coordinator.core import Core
 from fog_coordinator.exchange import Effect, Exchange
 from fog_coordinator.state.effects import Answer, ShareResult, Tell
@@ -65,6 +65,9 @@ class ReadOnlyExchange(Exchange):
                     node.workers = {worker.job: worker for worker in message.workers}
                 elif not registry.known(message):
                     self._identify(now, message.node, message.site)
+            case HeartbeatDelta() if route.kind == topics.CONTROL:
+                if not registry.alive(now, route.sender) or message.data:
+                    self._identify(now, route.sender, message.site)
             case Goodbye() if route.kind == topics.CONTROL:
                 pass  # the next heartbeat says it too
             case EnrolRequest() if route.kind == topics.ENROL:

@@ -27,6 +27,8 @@ J: Final = '{job=~"$job"}'
 S: Final = '{site=~"$site"}'
 TRAINED: Final = f'fog_job_energy_joules_total{{job=~"$job",use=~"{"|".join(TRAINING)}"}}'
 RATE: Final = "[$__rate_interval]"
+NODE_RATE: Final = "[5m]"
+"""The counters of an idle node advance only once a minute, or every three minutes on a metered link."""
 
 
 def by(labels: str, inner: str) -> str:
@@ -34,7 +36,7 @@ def by(labels: str, inner: str) -> str:
 
 
 def rate(metric: str, labels: str, selector: str) -> str:
-    return by(labels, f"rate({metric}{selector}{RATE})")
+    return by(labels, f"rate({metric}{selector}{NODE_RATE if metric.startswith('fog_node_') else RATE})")
 
 
 def sent(selector: str, direction: str = "sent") -> str:
@@ -298,7 +300,7 @@ def node() -> Json:
         [
             coordinator(),
             stat("Up", "bool_yes_no", f"min(fog_node_up{N})", red_below=1),
-            stat("Last seen", "s", f"max(time() - fog_node_last_seen_timestamp_seconds{N})", red_above=60),
+            stat("Last seen", "s", f"max(time() - fog_node_last_seen_timestamp_seconds{N})", red_above=300),
             stat("CPU", "percentunit", f"max(fog_node_cpu_ratio{N})", red_above=0.95),
             stat("Temperature", "celsius", f"max(fog_node_temperature_celsius{N})", red_above=80),
             stat("Battery", "percentunit", f"min(fog_node_battery_ratio{N})", red_below=0.2),
@@ -325,7 +327,20 @@ def node() -> Json:
             series("Power", "watt", (f"fog_node_power_watts{N}", "{{node}}")),
             series("Power by use", "watt", (rate("fog_node_energy_joules_total", "node, use, source", N), "{{node}} {{use}} {{source}}"), stack=True),
             series("Round trip to the broker", "s", (f"fog_link_rtt_seconds{N}", "{{node}}")),
-            series("Bandwidth", "Bps", (f"fog_link_bandwidth_bytes_per_second{N}", "{{node}}")),
+            series(
+                "Bandwidth",
+                "Bps",
+                (f"fog_link_bandwidth_bytes_per_second{N}", "{{node}}"),
+                (f"fog_link_rate_bytes_per_second{N}", "{{node}} {{direction}}"),
+            ),
+            series(
+                "Bytes on the link",
+                "bytes",
+                (f"fog_link_day_bytes{N}", "{{node}} today"),
+                (f"fog_link_month_bytes{N}", "{{node}} this month"),
+                (f"fog_link_month_limit_bytes{N}", "{{node}} limit"),
+            ),
+            series("Reconnections in an hour", "short", (f"increase(fog_link_reconnections{N}[1h])", "{{node}}")),
             series(
                 "Memory of the program",
                 "bytes",
@@ -347,7 +362,7 @@ def energy() -> Json:
         [SITE, JOB],
         [
             coordinator(),
-            stat("Power", "watt", f"sum(rate(fog_node_energy_joules_total{S}{RATE}))"),
+            stat("Power", "watt", f"sum(rate(fog_node_energy_joules_total{S}{NODE_RATE}))"),
             stat("Energy", "joule", f"sum(increase(fog_node_energy_joules_total{S}[$__range]))", "In the selected time range."),
             stat("CO₂ (derived)", "massg", f"sum(fog_site_carbon_grams_total{S})", "Joules times the factor in the agents' configurations."),
             stat("Sent", "decbytes", f"sum(increase(fog_job_bytes_total{sent('')}[$__range]))", "In the selected time range."),
@@ -377,6 +392,7 @@ def energy() -> Json:
             series("CO₂ by site (derived)", "massg", (f"fog_site_carbon_grams_total{S}", "{{site}}")),
             series("Sent by plane", "Bps", (rate("fog_job_bytes_total", "plane", sent('job=~"$job"')), "{{plane}}"), stack=True),
             series("Received by plane", "Bps", (rate("fog_job_bytes_total", "plane", sent('job=~"$job"', "received")), "{{plane}}"), stack=True),
+            series("On the links", "Bps", (rate("fog_job_link_bytes_total", "job, direction", J), "{{job}} {{direction}}")),
             heatmap("Acknowledgement round trips", "s", f"sum by (le) (increase(fog_ack_round_trip_seconds_bucket{RATE}))"),
             series("Round trip to the broker", "s", (f"fog_link_rtt_seconds{S}", "{{node}}")),
             series("Bandwidth", "Bps", (f"fog_link_bandwidth_bytes_per_second{S}", "{{node}}")),

@@ -7,9 +7,9 @@ groups:
       - record: fleet:fog_job_bytes:rate1m
         expr: sum(rate(fog_job_bytes_total{direction="sent"}[1m]))
       - record: node:fog_node_power:watts
-        expr: sum by (node, site) (rate(fog_node_energy_joules_total[2m]))
+        expr: sum by (node, site) (rate(fog_node_energy_joules_total[5m]))
       - record: fleet:fog_node_power:watts
-        expr: sum(rate(fog_node_energy_joules_total[2m]))
+        expr: sum(rate(fog_node_energy_joules_total[5m]))
       - record: fleet:fog_ack_round_trip:p95
         expr: histogram_quantile(0.95, sum by (le) (rate(fog_ack_round_trip_seconds_bucket[5m])))
       - record: fleet:fog_round_duration:p50

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Waiting
 from fog_common.telemetry.metrics import USES, joules, refused
+from fog_common.wire.link import DOWNLOADED, LINK_RECEIVED, LINK_SENT, LinkReport
 from fog_common.wire.messages import Heartbeat, Profile, WorkerState
 from fog_common.wire.planes import Planes
 from support.stand_ins import StandIn
@@ -27,6 +28,9 @@ GAUGES = {
     "rtt_seconds": 0.0042,
 }
 """All that an agent can know."""
+LINK = LinkReport(
+    day_bytes=1 << 20, month_bytes=20 << 20, max_month_bytes=500.0 * 2**20, up_bytes_per_s=32e3, down_bytes_per_s=25e4, rtt_s=0.08, reconnections=3
+)
 
 
 def profile(tier: str = "edge", site: str = "home", **changes: Any) -> Profile:
@@ -51,6 +55,7 @@ def beat(node: str, seconds: float, *workers: WorkerState, nonce: str = "n1", so
         "counters": counters(seconds, source) | ({"disk_written_bytes": seconds * 1000} if workers else {}),
         "energy_j": {source: seconds * 3.375},
         "uptime_s": seconds,
+        "link": LINK,
         **changes,
     }
     return Heartbeat(node=node, nonce=nonce, workers=workers, **values)
@@ -88,6 +93,9 @@ def measuring(worker: WorkerState, seconds: float) -> WorkerState:
             refused("late", "rows"): 1e6,
             "repeated_letters": 9.0,
             "cpu_seconds": seconds * 0.7,
+            LINK_SENT: plane * 11.0,
+            LINK_RECEIVED: plane * 10.5,
+            DOWNLOADED: 5000.0,
         },
         gauges={
             "rss_bytes": 1.3e8,
@@ -115,7 +123,7 @@ class MeasuringNode(StandIn):
         full = beat(self.name, said.uptime_s, *said.workers, nonce=said.nonce)
         began = self.born if self.counted_from is None else self.counted_from
         workers = tuple(_at_work(measuring(worker, now - began)) if worker.phase == "ready" else worker for worker in said.workers)
-        return replace(said, workers=workers, gauges=full.gauges, counters=full.counters, energy_j=full.energy_j)
+        return replace(said, workers=workers, gauges=full.gauges, counters=full.counters, energy_j=full.energy_j, link=full.link)
 
 
 def _at_work(worker: WorkerState) -> WorkerState:

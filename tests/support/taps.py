@@ -7,6 +7,8 @@ import queue
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from bench.wiretap import Wiretap
+
 from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Received
 from fog_common.bus.mqtt import MqttBus
 
@@ -15,8 +17,8 @@ PATIENCE_S: Final = 60.0
 
 @contextlib.contextmanager
 def tapped(broker: BrokerConfig, meddle: Callable[[MqttBus, Received], None] = lambda bus, message: None) -> Iterator[list[Received]]:
-    """All messages that pass meanwhile; complete after the block. meddle: gets each at once."""
-    events, heard = queue.SimpleQueue[BusEvent](), list[Received]()
+    """All messages that pass meanwhile; complete after the block, and with heartbeats in full. meddle: gets each at once."""
+    events, heard, wiretap = queue.SimpleQueue[BusEvent](), list[Received](), Wiretap()
 
     def on_event(event: BusEvent) -> None:
         events.put(event)
@@ -32,4 +34,4 @@ def tapped(broker: BrokerConfig, meddle: Callable[[MqttBus, Received], None] = l
         yield heard
         bus.publish("tap/end", b"end", qos=1)
         while not isinstance(event := events.get(timeout=PATIENCE_S), Received) or event.topic != "tap/end":
-            heard += [event] if isinstance(event, Received) else []
+            heard += [Received(event.topic, wiretap.plain(event.topic, event.payload), event.retain)] if isinstance(event, Received) else []

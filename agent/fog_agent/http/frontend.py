@@ -11,6 +11,7 @@ from fog_agent.http.access import why_off
 from fog_agent.http.config import HttpConfig
 from fog_agent.http.worker_interface import Inference
 from fog_common.errors import ConfigError
+from fog_common.telemetry.requests import COUNTS
 from fog_common.wire.messages import WorkerState
 from fog_common.wire.text import printable
 
@@ -48,10 +49,10 @@ class HttpFrontend:
         log.info("listening url=%s", self._server.url)
 
     def reported(self, state: WorkerState, metrics: bool) -> WorkerState:
-        """The worker's report with the URL and, if `metrics`, with the server's counters added."""
+        """The worker's report with the URL and the server's counters added; without `metrics` only its counts of requests."""
         url = self._server.url if self._server is not None else ""
         tasks = tuple(replace(task, serving=replace(task.serving, url=url, why_no_url=self._why)) if task.serving else task for task in state.tasks)
-        sums = {name: state.counters.get(name, 0.0) + value for name, value in self._counters.copy().items()} if metrics else {}
+        sums = {name: state.counters.get(name, 0.0) + value for name, value in self._counters.copy().items() if metrics or name in COUNTS}
         return replace(state, tasks=tasks, counters=state.counters | sums)
 
     def close(self) -> None:

@@ -33,10 +33,12 @@ from fog_agent.process.forked import Forked
 from fog_agent.supervised import exit_reason
 from fog_agent.supervisor import CANNOT_START
 from fog_agent.worker import pipe
-from fog_agent.worker.frames import Assign, State, Stop, Throttle, WorkerSetup
+from fog_agent.worker.frames import Assign, LinkTerms, State, Stop, Throttle, WorkerSetup
+from fog_common.bus.base import LinkStats
 from fog_common.program.child import environment, resident_bytes
 from fog_common.program.logs import without_stamp
 from fog_common.program.tether import tethered
+from fog_common.wire.link import TransferState
 from fog_common.wire.messages import DesiredJob, WorkerState
 from fog_common.wire.text import printable
 
@@ -93,6 +95,8 @@ class Reported(Struct, frozen=True):
     job: str
     state: WorkerState
     urgent: bool
+    link: LinkStats = LinkStats()
+    transfers: tuple[TransferState, ...] = ()
 
 
 class Ended(Struct, frozen=True):
@@ -129,7 +133,7 @@ class Workers:
     def __init__(self, config: AgentConfig, folder: Path, datasets: dict[str, str], on_event: Callable[[WorkerEvent], None]) -> None:
         self._config, self._folder, self._datasets, self._on_event = config, folder, datasets, on_event
         self._running: dict[str, _Worker] = {}
-        self._throttle = Throttle()
+        self._throttle, self._link_terms = Throttle(), LinkTerms()
         self._warm = WarmSpawner(folder / "spawner.sock") if config.warm_spawner else None
 
     def start(self, job: str, incarnation: int, light: bool = False, http: HttpConfig | None = None) -> None:
@@ -175,6 +179,8 @@ class Workers:
         self._running[job] = worker
         if self._throttle.why:
             worker.throttle(self._throttle)
+        if self._link_terms != LinkTerms():
+            worker.set_link(self._link_terms)
         worker.start()
 
     def throttle(self, throttle: Throttle) -> None:
@@ -184,6 +190,12 @@ class Workers:
             self._throttle = throttle
             for worker in self._running.values():
                 worker.throttle(throttle)
+
+    def set_link(self, terms: LinkTerms) -> None:
+        """Tell all workers, and those that start later."""
+        self._link_terms = terms
+        for worker in self._running.values():
+            worker.set_link(terms)
 
     def assign(self, job: str, desired: DesiredJob) -> None:
         if worker := self._running.get(job):
@@ -226,6 +238,7 @@ class _Worker:
         self._setup, self._launch, self._log, self._on_event = setup, launch, log, on_event
         self._assignment: deque[DesiredJob] = deque(maxlen=1)
         self._throttle: deque[Throttle] = deque(maxlen=1)
+        self._link_terms: deque[LinkTerms] = deque(maxlen=1)
         self._orders: queue.SimpleQueue[bool] = queue.SimpleQueue()
         """One True per change; False ends the thread."""
         self._stop = False
@@ -249,6 +262,10 @@ class _Worker:
 
     def throttle(self, throttle: Throttle) -> None:
         self._throttle.append(throttle)
+        self._orders.put(True)
+
+    def set_link(self, terms: LinkTerms) -> None:
+        self._link_terms.append(terms)
         self._orders.put(True)
 
     def stop(self) -> None:
@@ -327,7 +344,7 @@ class _Worker:
             if frame is None:
                 break
             if isinstance(frame, State):
-                self._on_event(Reported(self._setup.job, frame.state, frame.urgent))
+                self._on_event(Reported(self._setup.job, frame.state, frame.urgent, frame.link, frame.transfers))
         if not self._gone.wait(GRACE_S):
             process.kill()
 
@@ -338,6 +355,8 @@ class _Worker:
             while self._orders.get():
                 if self._throttle:
                     pipe.send(self._ours, self._throttle.popleft())
+                if self._link_terms:
+                    pipe.send(self._ours, self._link_terms.popleft())
                 while self._assignment and not self._stop:
                     pipe.send(self._ours, Assign(self._assignment.popleft()))
                 if self._stop:

@@ -10,6 +10,7 @@ from fog_common.energy.model import Parts
 from fog_common.runtime.checkpoints import Record
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.host import Host
+from fog_common.telemetry.requests import COUNTS
 from fog_common.transfer.letters import PublishFrame
 from fog_common.wire.planes import SAVED, SENT_AS, ByteUse
 from fog_common.wire.types import FEW
@@ -109,8 +110,11 @@ class WorkerFigures:
 
     def report(self, host: Host | None, added: Mapping[str, float]) -> tuple[dict[str, float], dict[str, float]]:
         """(counters, gauges) of the worker, its host and its endpoint. added: counts that add to those of the host."""
-        if host is None or not self._wanted:
+        if host is None:
             return _finite(self._counters), {}
+        if not self._wanted:
+            counts = {name: host.counters.get(name, 0.0) + added.get(name, 0.0) for name in sorted(COUNTS)}
+            return {name: count for name, count in counts.items() if count}, {}
         gauges = {**host.measured, "spool_bytes": float(host.kept_bytes), "ops_queued": float(max(0, self.ops - 1))}
         if host.mail.acks.bandwidth_bytes_per_second is not None:
             gauges["bandwidth_bytes_per_second"] = host.mail.acks.bandwidth_bytes_per_second

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec import Struct
 
 from fog_agent.http.config import HttpConfig
 from fog_agent.module_trust import ModuleTrust
 from fog_agent.monitor.config import CapturePolicy
-from fog_common.bus.base import BrokerConfig
+from fog_common.bus.base import BrokerConfig, LinkStats
 from fog_common.energy.model import EnergyConfig, PowerModel
 from fog_common.identity.config import IdentityConfig
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.wire.consent import RowPolicies, Statistic
+from fog_common.wire.link import TransferState
 from fog_common.wire.messages import DesiredJob, WorkerState
+
+METERED_KEEPALIVE_S: Final = 60
 
 
 class WorkerSetup(Struct, frozen=True, tag="setup"):
@@ -47,7 +52,7 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     shares_machine: bool = False
     """Other agents run on this machine."""
     metrics: bool = True
-    """Count and measure for the reports; false: only bytes by plane, and the speed for placement."""
+    """Count and measure for the reports; false: only bytes and requests, and the speed for placement."""
     power: PowerModel = EnergyConfig().model("edge")
     log_level: str = "INFO"
     http: HttpConfig | None = None
@@ -73,6 +78,18 @@ class Throttle(Struct, frozen=True, tag="throttle"):
     why: str = ""
 
 
+class LinkTerms(Struct, frozen=True, tag="link"):
+    """Daemon -> worker: how it may use the link."""
+
+    metered: bool = False
+    max_bytes_per_s: float | None = None
+    """Of each worker that does not serve."""
+
+    def keepalive_s(self, broker: BrokerConfig) -> int:
+        """Return the keepalive of a connection that is mostly idle."""
+        return max(broker.keepalive_s, METERED_KEEPALIVE_S) if self.metered else broker.keepalive_s
+
+
 class Stop(Struct, frozen=True, tag="stop"):
     """Daemon -> worker: end now. The state on disk stays."""
 
@@ -82,6 +99,9 @@ class State(Struct, frozen=True, tag="state"):
 
     state: WorkerState
     urgent: bool = False
+    link: LinkStats = LinkStats()
+    """Of all connections that the worker has had."""
+    transfers: tuple[TransferState, ...] = ()
 
 
-Frame = WorkerSetup | Assign | Throttle | Stop | State
+Frame = WorkerSetup | Assign | Throttle | LinkTerms | Stop | State

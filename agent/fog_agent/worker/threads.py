@@ -37,7 +37,7 @@ from fog_agent.worker.backends import first_backend, with_providers
 from fog_agent.worker.checkpoint_store import CheckpointStore, CheckpointThread, Saved, SaveRefused, SaveUnfit, save_seconds
 from fog_agent.worker.core import WorkerCore
 from fog_agent.worker.effects import Connect, Note, Prepare, PublishReply, Reslot, Subscribe, TakeLabels, Trace, Unsubscribe
-from fog_agent.worker.frames import Assign, State, Stop, Throttle, WorkerSetup
+from fog_agent.worker.frames import Assign, LinkTerms, State, Stop, Throttle, WorkerSetup
 from fog_agent.worker.hosting import Prepared
 from fog_agent.worker.lanes import BUS_SHORT_S, Lender, OpLanes, Soon
 from fog_agent.worker.log_lines import LogLines
@@ -45,7 +45,7 @@ from fog_agent.worker.message_cost import message_seconds
 from fog_agent.worker.opqueue import OpDone, OpFailed
 from fog_agent.worker.personalised_model import keep, write_model
 from fog_agent.worker.tickets import NO_TASK, Tickets
-from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, LinkStats, Received
+from fog_common.bus.base import Bus, BusEvent, Connected, Denied, Disconnected, LinkStats, OnEvent, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.deprecation import old_names
 from fog_common.energy.model import Parts
@@ -63,6 +63,7 @@ from fog_common.runtime.personalised_models import KEEP
 from fog_common.runtime.requests import Offering, Requested, Respond
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire import topics
+from fog_common.wire.link import LINK_RECEIVED, LINK_SENT, TransferState
 from fog_common.wire.messages import DesiredJob
 from fog_common.wire.planes import WRITTEN
 from fog_common.wire.serving import Deployment
@@ -77,12 +78,11 @@ if TYPE_CHECKING:
     from fog_learning.privacy.guard import PrivacyGuard
 
 
-def measured_speed(setup: WorkerSetup, backend: Backend, folder: Path) -> dict[str, float]:
+def measured_speed(setup: WorkerSetup, backend: Backend, folder: Path, connect: Callable[[OnEvent], Bus]) -> dict[str, float]:
     """Gauges for placement: the standard op, slowed by `duty` and the CPU quota, a message and a Save; {} if the backend measures nothing."""
     whole, quota = backend.speed(), probes.cpu_quota()
     if whole is None:
         return {}
-    connect = partial(MqttBus, setup.broker, f"{setup.node}-{setup.job}-rally")
     speed = replace(
         whole.slowed(setup.duty * min(1.0, quota or 1.0)),
         message_s=message_seconds(connect, topics.rally(setup.fleet, setup.site, setup.node, setup.job)),
@@ -140,6 +140,9 @@ class Worker:
         self._bus: MqttBus | None = None
         self._link: LinkStats | None = None
         """The last measurement that the core was given."""
+        self._link_terms = LinkTerms()
+        self._rallies: list[MqttBus] = []
+        """Connections that have measured the cost of a message."""
         self._prepared: Prepared | None = None
         self._disk: CheckpointThread | None = None
         self._space: SpillFolder | None = None
@@ -218,7 +221,7 @@ class Worker:
         now, core = time.monotonic(), self.core
         if self._bus is not None and (link := self._bus.stats) is not self._link:
             self._link = link
-            core.on_link(link)
+            core.on_link(link, self._max_bytes_per_s)
         match item:
             case Requested(ticket, message):
                 core.on_request(now, ticket, message)
@@ -229,6 +232,9 @@ class Worker:
             case Throttle(duty, why):
                 self._pacer.set(duty)
                 core.on_throttle(why)
+            case LinkTerms():
+                self._link_terms = item
+                self._keep_link_terms()
             case Labelled(device, reply):
                 core.on_labelled(device, reply)
             case OpDone(compute, outputs, numbers, seconds):
@@ -351,8 +357,13 @@ class Worker:
         self._space = SpillFolder(
             self._store.folder, self._spare_memory, spares_disk=setup.sd_card or job.checkpoint_every_s > 0, overflow_bytes=setup.memory_bytes // 2
         )
-        self._prepared = Prepared(job, backend, self._store, self._store.load(), measured_speed(setup, backend, self._store.folder), self._space)
+        checkpoints, speed = self._store.load(), measured_speed(setup, backend, self._store.folder, self._connect_rally)
+        self._prepared = Prepared(job, backend, self._store, checkpoints, speed, self._space)
         return self._prepared
+
+    def _connect_rally(self, on_event: OnEvent) -> Bus:
+        self._rallies.append(MqttBus(self._setup.broker, f"{self._setup.node}-{self._setup.job}-rally", on_event))
+        return self._rallies[-1]
 
     def _connect(self, filters: tuple[str, ...]) -> None:
         """Start the HTTP server, the thread of Saves and the connection to the broker, for the new host."""
@@ -368,7 +379,35 @@ class Worker:
         self._disk.start()
         self._bus = MqttBus(setup.broker, f"{setup.node}-{setup.job}-{setup.incarnation}", self._on_bus)
         self._bus.subscribe(*filters)
+        self._keep_link_terms()
         self._bus.start()
+
+    @property
+    def _serves(self) -> bool:
+        return self.core.desired is not None and self.core.desired.deployment is not None
+
+    @property
+    def _max_bytes_per_s(self) -> float | None:
+        return None if self._serves else self._link_terms.max_bytes_per_s
+
+    def _keep_link_terms(self) -> None:
+        if self._bus is None:
+            return
+        if self._serves:
+            self._bus.set_keepalive(self._link_terms.keepalive_s(self._setup.broker))
+        self._bus.cap(self._max_bytes_per_s)
+        self._link = None  # the core gets the new cap with its next event
+
+    def _with_link(self, report: State) -> State:
+        """Return the report with the bytes of all connections, and the transfers."""
+        stats = LinkStats() if self._bus is None else self._bus.stats
+        sent_bytes = stats.sent_bytes + sum(bus.stats.sent_bytes for bus in self._rallies)
+        received_bytes = stats.received_bytes + sum(bus.stats.received_bytes for bus in self._rallies)
+        if sent_bytes:
+            report.state.counters.update({LINK_SENT: float(sent_bytes), LINK_RECEIVED: float(received_bytes)})
+        under_way = self.core.host.endpoint.transfers() if self.core.host is not None else []
+        transfers = tuple(TransferState(self._setup.job, each.node, each.sending, max(0, each.done_bytes), each.size_bytes) for each in under_way)
+        return State(report.state, report.urgent, replace(stats, sent_bytes=sent_bytes, received_bytes=received_bytes), transfers)
 
     def _start_monitor(self, host: Host) -> None:
         assert self._prepared is not None and self.core.desired is not None
@@ -410,7 +449,7 @@ class Worker:
                 report.state.counters[WRITTEN] = float(self._store.written_bytes + self._space.written_bytes)
             report.state.gauges["rss_bytes"] = self._rss_bytes()
         with contextlib.suppress(OSError):  # the daemon is gone: the reader thread ends the worker
-            pipe.send(self._sock, report)
+            pipe.send(self._sock, self._with_link(report))
 
     def _joules(self) -> Parts:
         return self._setup.power.work(child.process_time(), sum(self.core.sent.values()), sum(self.core.received.values()))

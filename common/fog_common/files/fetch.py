@@ -21,6 +21,13 @@ from fog_common.wire.serving import StoredFile
 FIRST_PIECE_BYTES: Final = 64 << 10
 PIECE_S: Final = 1.0
 """Time that a piece should take: control messages on the same connection wait behind it."""
+PIECE_ROUND_TRIPS: Final = 16
+MAX_PIECE_S: Final = 10.0
+"""The link is idle for a round trip between two pieces, so on a far link a piece takes longer, up to this."""
+BROKEN_PIECE_S: Final = 2.0
+"""The same once the link has broken, which costs the piece that is on its way."""
+IP_OVERHEAD: Final = 1.05
+"""IP bytes for each byte of a piece."""
 REPEAT_S: Final = 2.0
 """Time without new bytes after which the query is repeated; it grows with the silence up to REPEAT_MAX_S."""
 REPEAT_MAX_S: Final = 10.0
@@ -51,6 +58,11 @@ class FileFetch:
         self._partial = partial_name(file.digest)
         self.payload_bytes = 0
         """As in PieceQuery; set by the owner."""
+        self.rtt_s = 0.0
+        self.max_bytes_per_s: float | None = None
+        """The link's round trip, and a cap on the mean rate; set by the owner."""
+        self.stalled = False
+        """The last piece did not come, and a short one is asked for instead."""
         self.have_bytes = 0
         self.came_bytes = 0
         """In this try."""
@@ -63,16 +75,21 @@ class FileFetch:
         """A file of this name was there, did not match, and is deleted."""
         self.awaits_opening = False
         """Nothing goes on until the owner has had the spool opened, and calls `on_opened`."""
-        self._spooled_bytes = 0
+        self._spooled_bytes, self._max_piece_s = 0, MAX_PIECE_S
         self._check = DigestCheck(store, file.digest) if check_first or store.size(file.digest) is not None else None
         self._piece: IncomingPiece | None = None
         self._length, self._ticket, self._stall_s = FIRST_PIECE_BYTES, 0, STALL_S
-        self._due = now
+        self._due = self._ask_at = now
+        """Times of the next timer, and from which the cap allows the next piece."""
         self._out: list[bytes] = []
 
     @property
     def ended(self) -> bool:
         return self.done or bool(self.why)
+
+    @property
+    def awaits_piece(self) -> bool:
+        return self._piece is not None
 
     def take(self) -> list[bytes]:
         payloads, self._out = self._out, []
@@ -82,7 +99,14 @@ class FileFetch:
         return None if self.ended or self.awaits_opening else self._due
 
     def on_connected(self, now: float) -> None:
-        self._due = now
+        """Ask again at once. The time without a connection does not count as a stall."""
+        self._due = self.progress_at = now
+        if self._piece is None:
+            return
+        self._piece.progress_at = now
+        if (piece_s := self._piece_s) > BROKEN_PIECE_S:
+            self._piece, self._length = None, max(LEAST_PIECE_BYTES, int(self._length * BROKEN_PIECE_S / piece_s))
+            self._max_piece_s = BROKEN_PIECE_S
 
     def on_timer(self, now: float) -> None:
         if self.ended or self.awaits_opening or now < self._due:
@@ -93,7 +117,7 @@ class FileFetch:
             elif self._piece is None:
                 self._begin(now)
             elif now >= self._piece.progress_at + self._stall_s or self._piece.query.payload_bytes != self.payload_bytes:
-                self._length, self._stall_s = LEAST_PIECE_BYTES, 2 * self._stall_s
+                self._length, self._stall_s, self.stalled = LEAST_PIECE_BYTES, 2 * self._stall_s, True
                 self._go_on(now)
             else:
                 self._ask(now, self._piece)
@@ -115,8 +139,9 @@ class FileFetch:
             self.progress_at, self._due = now, now + REPEAT_S
         if whole is not None:
             self.came_bytes += len(whole.content)
-            rate = len(whole.content) / max(now - piece.asked_at, 1e-6)
-            self._length, self._stall_s = int(max(LEAST_PIECE_BYTES, min(rate * PIECE_S, 4 * self._length, MOST_PIECE_BYTES))), STALL_S
+            self._size_next(len(whole.content), now - piece.asked_at)
+            if self.max_bytes_per_s:
+                self._ask_at = piece.asked_at + IP_OVERHEAD * len(whole.content) / self.max_bytes_per_s
             try:
                 if self._has_room():  # others write to the same disk
                     self._keep(piece.query.offset, whole)
@@ -131,6 +156,17 @@ class FileFetch:
         self._store.delete(spool_name(self.file.digest))
         self.have_bytes = self._store.size(self._partial) or 0
         self.awaits_opening, self._spooled_bytes, self.why, self.progress_at, self._due = False, 0, why, now, now
+
+    @property
+    def _piece_s(self) -> float:
+        return min(self._max_piece_s, max(PIECE_S, PIECE_ROUND_TRIPS * self.rtt_s))
+
+    def _size_next(self, size_bytes: int, seconds: float) -> None:
+        """Fit the next piece to the rate at which this one came."""
+        bytes_per_s = size_bytes / max(seconds - self.rtt_s, seconds / 2, 1e-6)
+        growth = 4 * self._piece_s / PIECE_S
+        self._length = int(max(LEAST_PIECE_BYTES, min(bytes_per_s * self._piece_s, growth * self._length, MOST_PIECE_BYTES)))
+        self._stall_s, self.stalled = STALL_S, False
 
     def _keep(self, offset: int, piece: WholePiece) -> None:
         """WireError for a piece that does not meet the terms."""
@@ -147,10 +183,11 @@ class FileFetch:
             raise WireError("it is sealed, and the receiver's configuration has no `identity:`")
 
     def _begin(self, now: float) -> None:
-        self.have_bytes = self._store.size(self._partial) or 0
+        """Begin, or go on after a pause."""
+        self.have_bytes = (self._store.size(self._partial) or 0) + self._spooled_bytes
         if not self._has_room():
             return
-        if self._terms.spools and self._store.size(spool_name(self.file.digest)) is not None:
+        if self._terms.spools and not self._spooled_bytes and self._store.size(spool_name(self.file.digest)) is not None:
             self.awaits_opening = True
             return
         if not self.file.size_bytes:
@@ -174,6 +211,11 @@ class FileFetch:
         if self.have_bytes >= self.file.size_bytes:
             self._piece, self._check, self._due = None, DigestCheck(self._store, self._partial), now
             return
+        if now < self._ask_at:
+            self._piece, self._due = None, self._ask_at
+            return
+        if self.max_bytes_per_s:
+            self._length = max(LEAST_PIECE_BYTES, min(self._length, int(self.max_bytes_per_s * self._piece_s)))
         self._ticket = next_serial(now, self._ticket)
         self._piece = IncomingPiece(now, PieceQuery(self._ticket, self.file.digest, self.have_bytes, self._length, self.payload_bytes))
         self._ask(now, self._piece)

@@ -14,6 +14,7 @@ from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct
 
+from fog_common.wire.link import LinkReport
 from fog_common.wire.planes import WRITTEN
 
 Value = float
@@ -139,7 +140,7 @@ METRICS: Final = (
         (*_NODE, "data", "unit"),
     ),
     Metric("fog_data_epsilon_budget", "gauge", "The limit on that ε in the node's policy.", (*_NODE, "data", "unit")),
-    # -- nodes: at most 20 series each, and one more once they have written checkpoints ----
+    # -- nodes: at most 26 series each, and one more once they have written checkpoints ----
     Metric("fog_node_up", "gauge", "1 while the node sends heartbeats, and 0 once it has left or missed three of them.", _NODE),
     Metric("fog_node_stopped", "gauge", "1 while the node is offline because its agent was shut down cleanly. Otherwise absent.", _NODE),
     Metric("fog_node_last_seen_timestamp_seconds", "gauge", "Unix time of the node's last message, by the coordinator's clock.", _NODE),
@@ -170,11 +171,21 @@ METRICS: Final = (
         "Payload sent and received by the node. `plane` is `ctl` for the agent's control messages, and `data` for all its workers.",
         (*_NODE, "plane", "direction"),
     ),
+    Metric("fog_link_day_bytes", "gauge", "IP bytes that the node's agent and workers have sent and received since its midnight.", _NODE),
+    Metric("fog_link_month_bytes", "gauge", "The same since the first day of its month.", _NODE),
+    Metric("fog_link_month_limit_bytes", "gauge", "The limit on those bytes in the node's policy. Absent without one.", _NODE),
+    Metric("fog_link_reconnections", "gauge", "Times that the agent has lost its broker and reached it again since it started.", _NODE),
+    Metric(
+        "fog_link_rate_bytes_per_second",
+        "gauge",
+        "Rate of the node's link in one direction, as measured when a transfer last filled it.",
+        (*_NODE, "direction"),
+    ),
     Metric("fog_link_rtt_seconds", "gauge", "Round-trip time between the node and its broker.", _NODE),
     Metric(
         "fog_link_bandwidth_bytes_per_second",
         "gauge",
-        "Bandwidth between the node and its broker, as the agent probed it. Without a probe, it is a lower bound from the last large transfer.",
+        "Bandwidth between the node and its broker, as placement uses it: from the agent's probe, and later from large transfers.",
         _NODE,
     ),
     Metric(
@@ -259,6 +270,13 @@ METRICS: Final = (
         "Payload sent and received by the job's workers. `plane` is `up` or `down` (between tiers), `d2d` (within a site) or `cast` "
         "(broadcasts). A broadcast counts once as sent, and once for each receiver as received.",
         ("job", "plane", "direction"),
+    ),
+    Metric(
+        "fog_job_link_bytes_total",
+        "counter",
+        "What the links of the job's nodes have carried for it: the IP bytes that its workers have `sent` and `received`, and the bytes of its "
+        "files that were `downloaded`.",
+        ("job", "direction"),
     ),
     Metric("fog_job_messages_total", "counter", "Messages sent and received by the job's workers, by plane.", ("job", "plane", "direction")),
     Metric("fog_job_ideal_bytes_total", "counter", "Bytes of the tensors alone, without headers or retransmissions.", ("job",)),
@@ -405,6 +423,22 @@ def add_node(samples: Samples, node: str, site: str, gauges: Mapping[str, float]
             sums[series] = sums.get(series, 0.0) + value
     for (metric, last), value in sums.items():
         samples.setdefault(metric, []).append((labels + last, value))
+
+
+def add_link(samples: Samples, node: str, site: str, link: LinkReport | None) -> None:
+    """Add the samples of what a node has measured of its link."""
+    if link is None:
+        return
+    for metric, value, *direction in (
+        ("fog_link_day_bytes", link.day_bytes),
+        ("fog_link_month_bytes", link.month_bytes),
+        ("fog_link_month_limit_bytes", link.max_month_bytes),
+        ("fog_link_reconnections", link.reconnections),
+        ("fog_link_rate_bytes_per_second", link.up_bytes_per_s, "sent"),
+        ("fog_link_rate_bytes_per_second", link.down_bytes_per_s, "received"),
+    ):
+        if value is not None:
+            samples.setdefault(metric, []).append(((node, site, *direction), float(value)))
 
 
 WORKER_GAUGES: Final = {

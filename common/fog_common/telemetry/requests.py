@@ -17,6 +17,8 @@ REQUEST_LE: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025,
 
 REQUESTS: Final = "requests"
 ERRORS: Final = {reason: f"errors/{reason}" for reason in (*ERROR_REASONS, "other")}
+COUNTS: Final = frozenset((REQUESTS, *ERRORS.values()))
+"""What a worker reports even with `metrics: false`: a status would otherwise show 0 requests."""
 ROWS: Final = {end: f"rows/{end}" for end in ("exit", "last", "fallback")}
 """Rows that were computed: those that have ended at a side head, at the last block, and there on an entry whose chain has failed."""
 BUCKETS: Final = {stage: tuple(f"{stage}_le_{bound:g}" for bound in (*REQUEST_LE, math.inf)) for stage in STAGES}

@@ -26,6 +26,7 @@ from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.grant import KeyGrant
 from fog_common.wire.held import MOST_ENDS, HeldJob, JobEnd, Pause
 from fog_common.wire.inputs import ExampleSet, Inputs
+from fog_common.wire.link import LinkKind, LinkReport
 from fog_common.wire.logs import LogPiece, LogQuery
 from fog_common.wire.planes import Planes
 from fog_common.wire.privacy import LedgerStates
@@ -231,6 +232,18 @@ class Heartbeat(Struct, frozen=True, tag="Heartbeat"):
     ledgers: LedgerStates | UnsetType = UNSET
     term: Whole | UnsetType = UNSET
     """The highest that the agent has obeyed."""
+    link: LinkReport | UnsetType = UNSET
+    slow: bool | UnsetType = UNSET
+    """True: the next heartbeat may take SLOW_HEARTBEAT_S."""
+
+
+class HeartbeatDelta(Struct, frozen=True, tag="Delta", omit_defaults=True):
+    """Agent -> coordinator in place of a Heartbeat (fog_common.wire.heartbeat_delta). One that cannot be used is answered with Identify."""
+
+    data: Annotated[bytes, Meta(max_length=MAX_CONTROL_BYTES)] = b""
+    """Empty: the node is alive, and has nothing to report."""
+    site: IdOrNone = ""
+    """As in Presence."""
 
 
 class Goodbye(Struct, frozen=True, tag="Goodbye"):
@@ -355,6 +368,8 @@ class Desired(Struct, frozen=True, tag="Desired"):
     """The node is revoked, and stops serving."""
     term: Whole | UnsetType = UNSET
     """An agent ignores a lower term than it has obeyed. UNSET: the coordinator is older than terms, and only the nonce counts."""
+    link: LinkKind | UnsetType = UNSET
+    """As an operator has set it. UNSET: the coordinator is older than this, and needs full heartbeats at the fleet's interval."""
 
 
 class Probe(Struct, frozen=True, tag="Probe"):
@@ -412,6 +427,7 @@ Control = (
     Presence
     | Announce
     | Heartbeat
+    | HeartbeatDelta
     | Goodbye
     | Desired
     | Identify

@@ -23,6 +23,7 @@ from fog_common.wire.messages import (
     Desired,
     Goodbye,
     Heartbeat,
+    HeartbeatDelta,
     Identify,
     MessagePart,
     Presence,
@@ -56,6 +57,7 @@ RULES: Final = (
         "facts of the node for placement; jobs that a lost coordinator takes over, if their seal is right",
     ),
     Speech(Heartbeat, "node", "about itself", "coordinator", "state of its own tasks; of the job's history only if it runs the root"),
+    Speech(HeartbeatDelta, "node", "about itself", "coordinator", "as the `Heartbeat` that it holds; without one, the node stays online"),
     Speech(Goodbye, "node", "about itself", "coordinator", "its tasks move away"),
     Speech(
         Desired,

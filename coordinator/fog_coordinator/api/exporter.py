@@ -29,6 +29,7 @@ from fog_common.telemetry.metrics import (
     Reason,
     Samples,
     add_histogram,
+    add_link,
     add_node,
     add_worker,
     bucket,
@@ -38,6 +39,7 @@ from fog_common.telemetry.metrics import (
 from fog_common.telemetry.requests import add_requests
 from fog_common.wire.api.states import ENDED, JOB_STATES, NODE_STATES
 from fog_common.wire.clocks import AGREE_S
+from fog_common.wire.link import DOWNLOADED, LINK_RECEIVED, LINK_SENT
 from fog_common.wire.messages import TaskState, WorkerState
 from fog_common.wire.monitoring import MonitorState
 from fog_coordinator.accounts.privacy import job_privacy
@@ -155,7 +157,8 @@ class Exporter:
         return samples
 
     def _fresh(self, now: float, node: Node) -> bool:
-        return node.reported_at > 0.0 and now - node.reported_at <= MISSED * self._core.rules.heartbeat_s
+        rules = self._core.rules
+        return node.reported_at > 0.0 and now - node.spoke_at <= MISSED * (rules.slow_heartbeat_s if node.slow else rules.heartbeat_s)
 
     # -- nodes -----------------------------------------------------------------------------
 
@@ -187,6 +190,7 @@ class Exporter:
                 _add(carbon, self._carbon[node.node])
             if node.node in fresh:
                 add_node(samples, *labels, node.measured, node.kept)
+                add_link(samples, *labels, node.link)
                 for key, ledger in list({(each.data[:64], each.unit): each for each in node.ledgers if not each.problem}.items())[:MOST_LEDGERS]:
                     for metric, value in (("fog_data_epsilon_spent", ledger.epsilon_spent), ("fog_data_epsilon_budget", ledger.budget)):
                         if value is not None:
@@ -237,6 +241,8 @@ class Exporter:
                 if count:
                     samples.setdefault("fog_job_bytes_total", []).append(((*name, plane, direction), count))
                 add("fog_job_messages_total", sums.get(f"{direction}_messages_{plane}"), plane, direction)
+        for direction, counter in (("sent", LINK_SENT), ("received", LINK_RECEIVED), ("downloaded", DOWNLOADED)):
+            add("fog_job_link_bytes_total", sums.get(counter), direction)
         add("fog_job_ideal_bytes_total", float(kept.ideal_bytes))
         add("fog_job_repaired_chunks_total", _summed(sums, "repaired_"))
         add("fog_job_rejected_letters_total", _summed(sums, "rejected_"))

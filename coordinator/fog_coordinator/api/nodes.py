@@ -86,6 +86,7 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
         counters=node.counters,
         energy_j=node.energy_j,
         ledgers=node.ledgers,
+        link=node.link,
         rights=node.record.allowed if node.record is not None else None,
     )
 

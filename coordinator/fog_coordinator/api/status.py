@@ -24,6 +24,7 @@ from fog_coordinator.accounts.privacy import job_privacy
 from fog_coordinator.api import plans
 from fog_coordinator.api.contributions import contributions
 from fog_coordinator.api.headline import absent_metrics, figures
+from fog_coordinator.api.links import link_bytes, transfers
 from fog_coordinator.api.nodes import ago
 from fog_coordinator.api.row_movement import rows_moved
 from fog_coordinator.api.servers import abridged, serving_line, serving_shown
@@ -131,6 +132,8 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         metrics=without_parts(job.numbers) if averaged else _metrics(core, job),  # no figure of one peer's model may pass for the result's
         bytes=SentBytes(up=sent.up, down=sent.down, d2d=sent.d2d, cast=sent.cast, ctl=sent.ctl, total=sent.payload, ideal=job.ideal_bytes()),
         byte_parts=_byte_parts(core, job),
+        link_bytes=link_bytes(core, job),
+        transfers=transfers(core, job),
         energy_j=energy(job),
         slots_move=any(seat.roams for seat in job.seats),
         step_bytes=_step_bytes(core, job),

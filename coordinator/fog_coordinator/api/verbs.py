@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from fog_common import config
@@ -393,9 +393,11 @@ def _set(core: Core, now: float, user: str, question: SetNode) -> NodeSet:
     if why := core.revocations.refusal(name):
         raise Refused(why)
     labels, node = _labels(core, name, question), core.registry.get(name)
-    if old is None and labels is not None and not (question.tier or question.site or question.rights or question.without):
+    if question.link is not UNSET:
         node = _known(core, name)
-        core.label(now, name, labels)
+    if old is None and (labels is not None or question.link) and not (question.tier or question.site or question.rights or question.without):
+        node = _known(core, name)
+        _set_beside_record(core, now, question, labels)
         rights = tuple(right for right in RIGHTS if core.registry.records.open and right != "infer")  # that one always needs a record
         return NodeSet(node=name, tier=node.profile.tier, site=node.profile.site, rights=rights, seen=True, labels=node.labels)
     lacking = [key for key in ("tier", "site") if not getattr(question, key)] if old is None else []
@@ -410,10 +412,17 @@ def _set(core: Core, now: float, user: str, question: SetNode) -> NodeSet:
         record = replace(record, rights=tuple(right for right in RIGHTS if right in kept))
     if record != old:
         core.admit(now, name, record)
-    if labels is not None:
-        core.label(now, name, labels)
+    _set_beside_record(core, now, question, labels)
     shown = node.labels if node is not None else core.registry.records.labels(name)
     return NodeSet(node=name, tier=record.tier, site=record.site, rights=record.allowed, seen=node is not None, labels=shown)
+
+
+def _set_beside_record(core: Core, now: float, question: SetNode, labels: dict[str, str] | None) -> None:
+    """Set what neither admits a node nor changes its rights."""
+    if labels is not None:
+        core.label(now, question.node, labels)
+    if question.link is not UNSET:
+        core.set_metered(now, _known(core, question.node), question.link == "metered")
 
 
 def _labels(core: Core, name: str, question: SetNode) -> dict[str, str] | None:

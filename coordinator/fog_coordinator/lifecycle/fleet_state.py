@@ -69,7 +69,7 @@ class FleetState:
         for name in records.askers():
             if (record := records.get(name)) is not None and not (records.is_only_given(name) and "infer" in record.allowed):  # see heed_bars
                 self._note_device(name, record)
-        self.registry = Registry(rules.silent_s, [body for _, body in tables.get("nodes", [])], records, credentials, keys)
+        self.registry = Registry(rules.silent_s, [body for _, body in tables.get("nodes", [])], records, credentials, keys, rules.slow_silent_s)
         self.book = JobTable(check, tables)
         self.models = ModelRegistry(tables, self.out)
         self.desk = Desk(nonce, self.registry, self.book, rules, Seal(secret), JobKeys(nonce, credentials.keys))

@@ -15,7 +15,8 @@ from fog_coordinator.state.rules import READY, Rules
 from fog_coordinator.state.seats import Seat
 
 LONGEST_RETURN_S: Final = 120.0
-"""Longest wait for a worker that starts slowly."""
+"""Longest wait for a worker that starts slowly, and the wait for a node that went amid a slow transfer."""
+LONGEST_OUTAGE_S: Final = 600.0
 
 
 def _live_incarnation(job: Job, seat: Seat, node: Node | None) -> int:
@@ -59,7 +60,7 @@ def still_live(now: float, job: Job, seat: Seat, node: Node | None, rules: Rules
         return incarnation  # a node without a heartbeat yet counts as running its tasks
     if seat.gone_since is None:
         seat.gone_since = min(now, node.gone_at) if node.state == OFFLINE else now
-    if now < given_up_at(job, seat, seat.gone_since, rules):
+    if now < given_up_at(job, seat, node, seat.gone_since, rules):
         return seat.incarnation
     seat.gone_since = None
     return 0
@@ -95,14 +96,28 @@ def goes_on(job: Job, seat: Seat, node: Node | None) -> bool:
     )
 
 
-def given_up_at(job: Job, seat: Seat, gone_since: float, rules: Rules) -> float:
+def given_up_at(job: Job, seat: Seat, node: Node, gone_since: float, rules: Rules) -> float:
     """Time at which a task with data that is gone ceases to count as live.
 
     The wait is twice the time that the last worker of the job took to start there, because torch takes longer on a machine that is busy with
-    its return; at least `return_s`, at most LONGEST_RETURN_S.
+    its return; at least `return_s`, at most LONGEST_RETURN_S. A node behind a bad link gets longer.
     """
     start_s = job.starts.get(seat.node, 0.0)
-    return gone_since + max(rules.return_s, min(2 * start_s, LONGEST_RETURN_S))
+    return gone_since + max(rules.return_s, min(2 * start_s, LONGEST_RETURN_S), _outage_wait_s(job, node, rules))
+
+
+def _outage_wait_s(job: Job, node: Node, rules: Rules) -> float:
+    """Return the wait for a node whose link has probably broken: it went amid a slow transfer, or its link has broken lately. Otherwise 0.
+
+    If rounds went on without such a node at each outage, none of its updates might ever count.
+    """
+    link = node.link
+    if link is None or not node.held or node.stopped:
+        return 0.0
+    wait_s = LONGEST_RETURN_S if any(transfer.job == job.id for transfer in link.transfers) else 0.0
+    if link.recent_outage_s is not None:
+        wait_s = max(wait_s, min(1.5 * link.recent_outage_s + rules.silent_s, LONGEST_OUTAGE_S))
+    return wait_s
 
 
 def finished_by(node: Node, rules: Rules) -> float:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from fog_common.facts import NodeLink
 from fog_common.wire.api.states import PREPARING
+from fog_common.wire.text import printable
 from fog_coordinator.moves.live import goes_on, leaves_in, still_live, why_not_live
 from fog_coordinator.moves.moves import move
 from fog_coordinator.moves.recovery import holders, newest, newest_label
@@ -14,6 +15,7 @@ from fog_coordinator.placement.disk import holder_rank
 from fog_coordinator.placement.eligible import keeps_copies, worker_of
 from fog_coordinator.placement.simple import buddies
 from fog_coordinator.state.jobs import Job
+from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.registry import Registry
 from fog_coordinator.state.rules import NOTHING, Rules
 from fog_coordinator.state.seats import Seat
@@ -60,7 +62,7 @@ def settle(now: float, job: Job, registry: Registry, rules: Rules, busy: Mapping
                 seat.class_counts = worker.examples.counts.get(seat.slot, ())
         elif seat.incarnation and old is not None and not old.live:
             again.add(seat.node)
-            done.append(f"{seat.task} is back on {seat.node}")
+            done.append(f"{seat.task} is back on {seat.node}{_absence(now, registry.get(seat.node), rules)}")
         elif not seat.incarnation and old is not None and old.live:
             seat.why_left = f"it moves to {seat.node}" if seat.node != old.node else why_not_live(now, job, seat, registry.get(seat.node))
             done.append(f"{seat.task} left {old.node}: {seat.why_left}")
@@ -68,6 +70,12 @@ def settle(now: float, job: Job, registry: Registry, rules: Rules, busy: Mapping
         if (node := registry.get(name)) is not None:
             node.returned(now)
     return True, done
+
+
+def _absence(now: float, node: Node | None, rules: Rules) -> str:
+    """Why a node that has just returned was away, as the end of a line; '' if it has not said."""
+    said = node.link.absence if node is not None and node.link is not None and now - node.since < rules.silent_s else ""
+    return said and f": {printable(said)}"
 
 
 def _choose_buddies(now: float, job: Job, registry: Registry, rules: Rules) -> None:

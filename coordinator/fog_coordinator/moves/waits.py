@@ -77,11 +77,11 @@ def _of_live(job: Job, seat: Seat, node: Node | None, registry: Registry, rules:
         return Wait("no successor", seat.task, seat.node, since, reasons=_against(job, seat, registry, busy))
     if node is None or node.held:
         if node is not None and seat.gone_since is not None:
-            return Wait("node back", seat.task, seat.node, seat.gone_since, given_up_at(job, seat, seat.gone_since, rules))
+            return Wait("node back", seat.task, seat.node, seat.gone_since, given_up_at(job, seat, node, seat.gone_since, rules))
         since, until = (node.since, registry.silent_at(node)) if node is not None else (job.since, None)
         return Wait("word", seat.task, seat.node, since, until)
     if seat.gone_since is not None:
-        return Wait("worker back", seat.task, seat.node, seat.gone_since, given_up_at(job, seat, seat.gone_since, rules))
+        return Wait("worker back", seat.task, seat.node, seat.gone_since, given_up_at(job, seat, node, seat.gone_since, rules))
     return None
 
 

@@ -63,8 +63,8 @@ def root_bytes(node: Node, job: Job) -> int:
 
 
 def holder_rank(node: Node | None, job: Job) -> int:
-    """Return 0 for a good place for replicas, 1 for an SD card, 2 for a disk without room."""
+    """Return 0 for a good place for replicas, 1 for an SD card or a metered link, 2 for a disk without room."""
     if node is None:
         return 0
     free = free_disk_bytes(node)
-    return 2 if free is not None and free < disk_need(job).checkpoints else int(node.profile.sd_card)
+    return 2 if free is not None and free < disk_need(job).checkpoints else int(node.profile.sd_card or (node.link is not None and node.link.metered))

@@ -151,6 +151,8 @@ def _reasons(node: Node, task: TaskNeeds, job: Job, busy: Mapping[str, str]) -> 
         yield Refusal("busy", f"busy with {busy[node.node]}", job=busy[node.node])
     yield barred(node, task.role, task.bound, job)
     yield unable(node, task.role, job)
+    if node.link is not None and node.link.month_used_up and not job.serves:
+        yield Refusal("constraint", "has used up its bytes of the month (policy.month in its agent's configuration)")
     if task.where is not None and not admits(task.where, node):
         yield Refusal("constraint", f"not {described(task.where)} ({'nodes.select' if task.bound == 'slot' else 'placement'})")
     yield short(node, task, job)

@@ -155,9 +155,10 @@ class Cutter:
         return seat.task not in cutting.entries or not cutting.entries[seat.task].versions.keys() >= set(job.serving.versions_of(seat.node))
 
     def _note_load(self, now: float, job: Job, seat: Seat, memory: _Memory, compute_s: dict[str, float]) -> None:
-        state = serving_state(job, self._fleet_state.registry.get(seat.node))
+        node = self._fleet_state.registry.get(seat.node)
+        state = serving_state(job, node)
         rows = state.split.rows if state is not None and state.split is not None else 0
         at, before, rate = memory.rows.setdefault(seat.task, (now, rows, 0.0))
-        if now - at >= RATE_S:
+        if now - at >= RATE_S and not (node is not None and node.slow and node.reported_at <= at):
             memory.rows[seat.task] = now, rows, (rate := max(0, rows - before) / (now - at))
         memory.load(seat.task, {task: min(1.0, rate * seconds) for task, seconds in compute_s.items() if task != seat.task})

@@ -19,6 +19,7 @@ from fog_common.ids import Id
 from fog_common.telemetry.speed import speed_facts
 from fog_common.wire.api.states import ONLINE, UNKNOWN
 from fog_common.wire.api.trust import NodeRecord, Right
+from fog_common.wire.link import LinkReport
 from fog_common.wire.messages import Profile, WorkerState
 from fog_common.wire.parts import dropping
 from fog_common.wire.privacy import LedgerStates
@@ -49,6 +50,7 @@ class NodeRow(Struct, frozen=True):
     totals: Totals = field(default_factory=Totals)
     spoke_at: Finite = 0.0
     removed: Annotated[dict[Id, Amount], Meta(max_length=FEW)] = {}
+    metered: bool = False
 
 
 class Node(Struct):
@@ -127,6 +129,14 @@ class Node(Struct):
     totals: Totals = field(default_factory=Totals)
     """Sums of the counters of all its successive agents."""
     ledgers: LedgerStates = ()
+    metered: bool = False
+    """An operator has declared its link metered."""
+    link: LinkReport | None = None
+    """From the last heartbeat; None: its agent reports none."""
+    slow: bool = False
+    """The last heartbeat has announced a long pause."""
+    keyframe: bytes = b""
+    """Its last full heartbeat, to which its deltas refer."""
 
     @property
     def online(self) -> bool:
@@ -231,7 +241,8 @@ class Node(Struct):
 
     def row(self) -> Row:
         self.kept_at, self.kept = self.spoke_at, dict(self.totals.sums())
-        return Row("nodes", (self.node,), _encoder.encode(NodeRow(self.node, self.profile, self.drain, self.totals, self.spoke_at, self.removed)))
+        row = NodeRow(self.node, self.profile, self.drain, self.totals, self.spoke_at, self.removed, self.metered)
+        return Row("nodes", (self.node,), _encoder.encode(row))
 
 
 _encoder = msgspec.msgpack.Encoder()

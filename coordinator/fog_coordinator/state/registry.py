@@ -24,7 +24,7 @@ MOST_NONCES: Final = 8
 
 
 class Registry:
-    """Nodes by id. silent_s: seconds of silence after which a node counts as offline."""
+    """Nodes by id. silent_s: seconds of silence after which a node counts as offline. slow_silent_s: the same after a slow heartbeat."""
 
     def __init__(
         self,
@@ -33,8 +33,9 @@ class Registry:
         records: Records | None = None,
         credentials: Credentials = Credentials(),
         keys: Mapping[str, bytes] = {},
+        slow_silent_s: float = 0.0,
     ) -> None:
-        self.silent_s = silent_s
+        self.silent_s, self._slow_silent_s = silent_s, max(silent_s, slow_silent_s)
         self._credentials = credentials
         self.seals = credentials.seals
         """Whether new jobs are sealed, so that their nodes need certificates."""
@@ -48,9 +49,10 @@ class Registry:
             row = decode_node(body)
             node = Node(row.node, row.profile, drain=row.drain, totals=row.totals, spoke_at=row.spoke_at, kept_at=row.spoke_at, removed=row.removed)
             self._nodes[row.node], node.kept = node, dict(row.totals.sums())
+            node.metered = row.metered
             self._judge(node, row.profile)
-        self._by_silence = OrderedDict(self._nodes)
-        """Nodes that are not offline, the one that was heard longest ago first."""
+        self._by_silence: dict[bool, OrderedDict[str, Node]] = {False: OrderedDict(self._nodes), True: OrderedDict()}
+        """Node.slow -> those nodes that are not offline, the one that was heard longest ago first."""
         self._by_name: list[Node] | None = None
         self._unkept: OrderedDict[str, Node] = OrderedDict()
         for node in self._nodes.values():
@@ -149,9 +151,9 @@ class Registry:
 
     def remove(self, name: str) -> list[Row]:
         """Forget a node and its record; returns the rows that remove them from the journal."""
-        self._nodes.pop(name, None)
+        if (node := self._nodes.pop(name, None)) is not None:
+            self._by_silence[node.slow].pop(name, None)
         self._unkept.pop(name, None)
-        self._by_silence.pop(name, None)
         self._by_name = None
         return [Row("nodes", (name,), None), *self.records.remove(name)]
 
@@ -177,8 +179,11 @@ class Registry:
             return None
         if beat.uptime_s < node.uptime_s and not node.held:
             return None
+        if node.slow != (beat.slow is True):
+            self._by_silence[node.slow].pop(node.node, None)
+            node.slow = not node.slow
         self._online(now, node)
-        node.held = False
+        node.held, node.link = False, beat.link or None
         node.uptime_s = beat.uptime_s
         node.clock_offset_s = None if beat.clock is UNSET else beat.clock - now
         node.reported_at = node.spoke_at = now
@@ -189,6 +194,15 @@ class Registry:
         node.totals.update(beat.nonce, {"carbon_g": beat.gauges.get("carbon_g", 0.0), **beat.counters})
         return node
 
+    def alive(self, now: float, name: str) -> bool:
+        """Record a heartbeat that reports nothing. False if the node's state is not known, so that it must announce itself."""
+        node = self._nodes.get(name)
+        if node is None or node.held:
+            return False
+        self._online(now, node)
+        node.spoke_at = now
+        return True
+
     def known(self, beat: Heartbeat) -> bool:
         """Whether the heartbeat comes from the connection that announced itself last."""
         node = self._nodes.get(beat.node)
@@ -196,13 +210,16 @@ class Registry:
 
     def silent_at(self, node: Node) -> float:
         """Time after which the node counts as offline if nothing more is heard of it."""
-        return node.heard_at + self.silent_s
+        return node.heard_at + self._silence_s(node)
+
+    def _silence_s(self, node: Node) -> float:
+        return self._slow_silent_s if node.slow else self.silent_s
 
     def silent(self, now: float) -> list[Node]:
         """Declare nodes offline that are silent for too long, and return them."""
-        gone = list(takewhile(lambda node: now > self.silent_at(node), self._by_silence.values()))
+        gone = [node for nodes in self._by_silence.values() for node in takewhile(lambda node: now > self.silent_at(node), nodes.values())]
         for node in gone:
-            why = f"no heartbeat for {self.silent_s:.0f} s" if node.state == ONLINE else "not seen since the coordinator started"
+            why = f"no heartbeat for {self._silence_s(node):.0f} s" if node.state == ONLINE else "not seen since the coordinator started"
             self._offline(now, node, why, node.heard_at)
         return sorted(gone, key=lambda node: node.node)
 
@@ -218,8 +235,8 @@ class Registry:
 
     def _online(self, now: float, node: Node) -> None:
         node.heard_at = now
-        self._by_silence[node.node] = node
-        self._by_silence.move_to_end(node.node)
+        self._by_silence[node.slow][node.node] = node
+        self._by_silence[node.slow].move_to_end(node.node)
         if node.state != ONLINE:
             node.state, node.since, node.why = ONLINE, now, ""
             if node.held:
@@ -227,7 +244,7 @@ class Registry:
 
     def _offline(self, now: float, node: Node, why: str, gone_at: float) -> None:
         node.state, node.since, node.why, node.gone_at = OFFLINE, now, why, gone_at
-        self._by_silence.pop(node.node, None)
+        self._by_silence[node.slow].pop(node.node, None)
         node.told = None
         node.held = True
         node.goodbye = False

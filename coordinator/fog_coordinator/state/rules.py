@@ -6,6 +6,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from fog_common.wire.link import SLOW_HEARTBEAT_S
+
 READY: Final = "ready"
 REFUSED: Final = "refused"
 NOTHING: Final = -1
@@ -59,6 +61,15 @@ class Rules(Struct, frozen=True):
     def silent_s(self) -> float:
         """Silence after which a node is offline."""
         return 3 * self.heartbeat_s + self.grace_s
+
+    @property
+    def slow_heartbeat_s(self) -> float:
+        """Time between two heartbeats of a metered node that neither trains nor downloads."""
+        return max(self.heartbeat_s, SLOW_HEARTBEAT_S)
+
+    @property
+    def slow_silent_s(self) -> float:
+        return 3 * self.slow_heartbeat_s + self.grace_s
 
     def gathering_s(self, nodes: int) -> float:
         """Time for which changes are gathered before a look at so many nodes."""

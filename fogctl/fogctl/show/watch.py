@@ -19,6 +19,7 @@ from fog_common.wire.text import gist
 from fogctl.show.classes import class_lines
 from fogctl.show.heat_map import heat_map_lines
 from fogctl.show.history import ONE_PEER, unnamed_figures
+from fogctl.show.links import link_rows, transfer_lines
 from fogctl.show.output import Output, aligned, duration, figure_text, label, listing, size, step_time, visible, write
 from fogctl.show.row_movement import moved_rows
 from fogctl.show.servers import server_lines
@@ -36,6 +37,8 @@ COLUMNS_SHOWN: Final = 6
 WAITS_SHOWN: Final = 6
 SLOW_S: Final = 3.0
 """Length of a wait from which the plain lines mention it."""
+TRANSFERS_EVERY_S: Final = 30.0
+"""Time between two plain lines on the progress of transfers."""
 _SECONDS = re.compile(r"\b\d+(\.\d+)? (s|min|h)\b")
 
 
@@ -53,6 +56,7 @@ class Watch:
         self._state = known.state if known is not None else ""
         self._told = known.round if known is not None else 0
         self._said = ""
+        self._transfers_at: float | None = None
 
     def __enter__(self) -> Self:
         if self.out.live:
@@ -82,6 +86,7 @@ class Watch:
         if self._live is not None:
             self._live.update(self.picture(status))
             return
+        self._say_transfers(status)
         if status.serving is not None:
             self._say_serving(status, status.serving)
             return
@@ -98,6 +103,11 @@ class Watch:
 
     def _say(self, line: str) -> None:
         write(line)
+
+    def _say_transfers(self, status: JobStatus) -> None:
+        if status.transfers and (self._transfers_at is None or status.now >= self._transfers_at + TRANSFERS_EVERY_S):
+            self._transfers_at = status.now
+            self._say("; ".join(transfer_lines(status)))
 
     def _say_serving(self, status: JobStatus, serving: ServingShown) -> None:
         """Print the job's line when a node changes; further requests alone do not count."""
@@ -122,14 +132,14 @@ class Watch:
         from rich.table import Table
 
         if status.serving is not None:
-            return Group(*map(visible, [f"{status.job}: {status.line}", *server_lines(status.serving)]))
+            return Group(*map(visible, [f"{status.job}: {status.line}", *server_lines(status.serving), *transfer_lines(status)]))
         head = Table.grid(padding=(0, 2))
         head.add_row(
             visible(f"{status.job} {status.method}", style="bold"),
             ProgressBar(total=max(1, status.rounds), completed=min(status.round, status.rounds), width=20),
             visible(f"round {status.round}/{status.rounds}"),
             visible(f"time {duration(status.wall_s)}"),
-            visible(f"sent {size(status.bytes.total)}"),
+            visible(f"sent {size((status.link_bytes.sent if status.link_bytes else None) or status.bytes.total)}"),
         )
         table = Table(box=None, pad_edge=False, header_style="dim")
         for column in ("round", *map(label, status.headline[:COLUMNS_SHOWN]), "updates", "bytes so far", "time so far"):
@@ -147,6 +157,7 @@ class Watch:
         parts += [visible(_wait_line(wait), style="yellow") for wait in status.waits[:WAITS_SHOWN]]
         if (more := len(status.waits) - WAITS_SHOWN) > 0:
             parts.append(visible(f"and {more} more", style="yellow"))
+        parts += map(visible, transfer_lines(status))
         parts += [visible(problem, style="red") for problem in _untold(status, [wait.what for wait in status.waits[:WAITS_SHOWN]])]
         if not status.waits:
             parts.append(visible(status.line, style="dim"))
@@ -180,10 +191,12 @@ def summary(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
     rows += moved_rows(status.rows_moved)
     if details:
         rows += predicted_lines(status.plan)
+    rows += [("transfer", line) for line in transfer_lines(status)]
+    rows += link_rows(status.link_bytes) if status.link_bytes else []
     by_plane = {"up": sent.up, "down": sent.down, "d2d": sent.d2d, "broadcast": sent.cast}
     rows += [(f"bytes {plane}", size(count)) for plane, count in by_plane.items() if count]
     ratio = f" ({sent.total / sent.ideal:.3f} times the tensors alone)" if sent.ideal and details else ""
-    rows.append(("bytes in all", size(sent.total) + ratio))
+    rows.append(("bytes in all", size(sent.total) + (" of queued messages" if status.link_bytes and status.link_bytes.sent else "") + ratio))
     if details or status.byte_parts.dense:
         rows += part_rows(status.byte_parts, sent.total)
     if (step := status.step_bytes) is not None and (details or step.compared):

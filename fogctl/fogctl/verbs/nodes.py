@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Final
+from typing import Annotated, Final, cast, get_args
 
 import typer
 from msgspec import UNSET
@@ -16,9 +16,11 @@ from fog_common.ids import checked_id
 from fog_common.wire.api.fleet import NodeDetails
 from fog_common.wire.api.trust import RIGHTS, Right
 from fog_common.wire.api.verbs import DrainNode, ListNodes, ReadNode, RemoveNode, RevokeNode, SetNode
+from fog_common.wire.link import LinkKind
 from fog_common.wire.text import printable
 from fogctl.completion import node_names
 from fogctl.session import Session, command
+from fogctl.show.links import link_lines
 from fogctl.show.output import duration, size, state_text
 from fogctl.show.servers import provider_text
 
@@ -92,21 +94,28 @@ def set_(
         list[str] | None, typer.Option("--label", metavar="KEY=VALUE", help="Set a label, by which jobs select nodes. Repeatable.")
     ] = None,
     no_label: Annotated[list[str] | None, typer.Option("--no-label", metavar="KEY", help="Remove a label that was set here. Repeatable.")] = None,
+    link: Annotated[
+        str, typer.Option(metavar="KIND", help="`metered` makes the node save bytes. `normal` leaves that to `link:` in the agent's configuration.")
+    ] = "",
 ) -> None:
-    """Admit a node, or change its tier, site, rights and labels.
+    """Admit a node, or change its tier, site, rights, labels and link.
 
     These settings override the coordinator's configuration file and what the node's agent announces.
     """
     rights = _rights("--right", right), _rights("--no-right", no_right)
     removed = tuple(checked_id(key, "--no-label") for key in no_label or ())
     question = SetNode(node, tier, site, *rights, dict(map(_label, label or ())) or UNSET, removed or UNSET)  # older coordinators know no labels
+    if link:
+        question = replace(question, link=_link_kind(link))
     with session.client() as client:
         body = client.ask(question)
     for key in body.labels.keys() & removed:
         session.out.note(f"{node} still has the label {key} from its agent.yaml; remove it there")
     labels = f"; labels: {_labels_text(body.labels)}" if body.labels else ""
     seen = "" if body.seen else "; it has not announced itself yet"
-    session.out.result(body, [f"{body.node}: tier {body.tier}, site {body.site}, {_allowed(body.rights)}{labels}{seen}"])
+    session.out.result(
+        body, [f"{body.node}: tier {body.tier}, site {body.site}, {_allowed(body.rights)}{labels}{f'; link: {link}' if link else ''}{seen}"]
+    )
 
 
 @command(app, "revoke")
@@ -147,6 +156,12 @@ def _label(text: str) -> tuple[str, str]:
     return checked_id(key, "--label"), value
 
 
+def _link_kind(text: str) -> LinkKind:
+    if text not in get_args(LinkKind):
+        raise ConfigError(f"--link: expected metered or normal, got {text!r}")
+    return cast(LinkKind, text)
+
+
 def _labels_text(labels: Mapping[str, str]) -> str:
     return printable(", ".join(f"{key}={value}" for key, value in sorted(labels.items())))
 
@@ -181,6 +196,8 @@ def node_lines(body: NodeDetails) -> list[str]:
         lines.append(f"  certificate: until {time.strftime('%Y-%m-%d %H:%M', time.gmtime(body.certificate_ends_at))} UTC")
     if body.note:
         lines.append(f"  {body.note}")
+    if body.link is not None:
+        lines += [f"  {line}" for line in link_lines(body.link)]
     if body.datasets:
         known = {each.name: each.text for each in body.profile.contents}
         lines += ["  data sets, as they were when the agent started:", *(f"    {known.get(name, name)}" for name in body.datasets)]

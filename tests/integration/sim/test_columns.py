@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import torch
+from bench.wiretap import Wiretap
 
 import foglearn
 from fog_common.errors import ConfigError
@@ -47,7 +48,8 @@ def test_the_vocabulary_is_sealed_and_outlives_the_journal(rooms: Path, monkeypa
     monkeypatch.setattr(SimKeys, "wrap", lambda self, secret, to, context: wrap(self, secret, to, context)[::-1])
     monkeypatch.setattr(SimKeys, "unwrap", lambda self, wrapped, context: wrapped[::-1][WRAPPING_BYTES:])
     world, heard = Operated(2, torch_backend, sealed=True), list[bytes]()
-    world.broker.on_message = lambda topic, payload: heard.append(bytes(payload))
+    tap = Wiretap()
+    world.broker.on_message = lambda topic, payload: heard.append(tap.plain(topic, bytes(payload)))
     world.begin(JOB | {"train": {"rounds": 10}})
     before = world.coordinator.core.book["a"].job
     if paused:

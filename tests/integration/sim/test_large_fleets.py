@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 import pytest
+from bench.wiretap import Wiretap
 
 from fog_common.errors import TimedOut
 from fog_common.wire import messages
@@ -71,10 +72,10 @@ def test_rounds_leave_nothing_for_the_garbage_collector():
 
 
 def test_a_node_reports_only_its_own_rows_of_the_shared_backend():
-    world, told = fleet(3, torch_backend), set[tuple[int, ...]]()
+    world, told, tap = fleet(3, torch_backend), set[tuple[int, ...]](), Wiretap()
 
     def note(topic: str, payload: bytes) -> None:
-        if topic.endswith("/ctl") and isinstance(beat := messages.decode(payload), messages.Heartbeat):
+        if topic.endswith("/ctl") and isinstance(beat := messages.decode(tap.plain(topic, payload)), messages.Heartbeat):
             told.update(tuple(worker.examples.rows) for worker in beat.workers if worker.examples is not None)
 
     world.broker.on_message = note

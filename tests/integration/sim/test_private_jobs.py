@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from bench.wiretap import Wiretap
 from msgspec import UNSET
 from msgspec.structs import replace
 
@@ -93,7 +94,8 @@ def test_a_tap_with_the_key_and_the_files_of_the_heads_finds_no_update(monkeypat
     if mode == "without masks":
         monkeypatch.setattr(GroupKeys, "apply", lambda *_: None)
     fleet = Fleet(chaos.CAMPUS, Marked, sealed=True)
-    fleet.world.broker.on_message = lambda topic, payload: frames.append((topic, bytes(payload)))
+    wiretap = Wiretap()
+    fleet.world.broker.on_message = lambda topic, payload: frames.append((topic, wiretap.plain(topic, bytes(payload))))
 
     def on_saved(node, record, replica):
         if not node.startswith("thing"):

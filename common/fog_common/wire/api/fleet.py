@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from fog_common.wire.api.jobs import BudgetUse, Energy, JobSummary, SourceShown
+from fog_common.wire.link import LinkReport
 from fog_common.wire.messages import Profile
 from fog_common.wire.privacy import LedgerStates
 
@@ -93,6 +94,8 @@ class NodeDetails(NodeSummary, frozen=True, kw_only=True):
     """Of its record (fog_common.wire.api.trust.Right); null: it has none."""
     ledgers: LedgerStates = ()
     """The privacy that its data sets have spent, by its last heartbeat."""
+    link: LinkReport | None = None
+    """By its last heartbeat; null if none has come, or the agent is too old to report it."""
 
 
 class NodeRemoved(Struct, frozen=True, kw_only=True):

@@ -48,6 +48,30 @@ class SentBytes(Struct, frozen=True, kw_only=True):
     ideal: int = 0
 
 
+class LinkBytes(Struct, frozen=True, kw_only=True):
+    """What the links of a job's nodes have carried for it. Unlike SentBytes, this leaves out messages that a broken connection has dropped."""
+
+    sent: int | None
+    received: int | None
+    """IP bytes of its workers, with TLS, TCP and retransmissions; null until a worker has reported them."""
+    downloaded: int
+    """Bytes of the files that agents have fetched for it, such as a frozen base or a served model."""
+    nodes_unreported: int = 0
+    """Nodes that are missing from these sums, because their agents are too old or do not run on Linux."""
+
+
+class TransferShown(Struct, frozen=True, kw_only=True):
+    """A transfer that has lasted for some seconds."""
+
+    sender: str
+    """A node, or `coordinator`."""
+    receiver: str
+    done_bytes: int
+    size_bytes: int
+    left_s: float | None
+    """The time left at its mean rate so far, outages included; null before any progress."""
+
+
 class ByteParts(Struct, frozen=True, kw_only=True):
     """The bytes of `SentBytes.total` by use. A cast counts once, a frame that is sent again counts again."""
 
@@ -271,6 +295,10 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     """Only of an ended job whose result is the mean of its peers' models: whose models it holds, in the order of the slots."""
     privacy: JobPrivacy | UnsetType = UNSET
     """Of a job with secure aggregation or differential privacy."""
+    link_bytes: LinkBytes | UnsetType = UNSET
+    """Absent until a node has reported them."""
+    transfers: tuple[TransferShown, ...] = ()
+    """Those with the most bytes left."""
 
 
 class Submitted(Struct, frozen=True, kw_only=True):

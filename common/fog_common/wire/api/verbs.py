@@ -26,6 +26,7 @@ from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.rollouts import RolloutStatus
 from fog_common.wire.api.trust import AuditLog, NodeLabels, NodeRevoked, NodeSet, OperatorRole, RevocationList, Right
 from fog_common.wire.data_stats import StatsAsk
+from fog_common.wire.link import LinkKind
 from fog_common.wire.logs import LineCount, LogCursor
 from fog_common.wire.modules import ShippedModule
 from fog_common.wire.serving import Precision, StoredFile
@@ -329,6 +330,8 @@ class SetNode(Question[NodeSet], frozen=True):
     """Labels to set. They win over those in the agent's configuration."""
     without_labels: tuple[Id, ...] | UnsetType = UNSET
     """Keys of labels to remove."""
+    link: LinkKind | UnsetType = UNSET
+    """`normal` leaves it to the agent's configuration. The node must have been seen."""
 
 
 class RemoveNode(Question[NodeRemoved], frozen=True):

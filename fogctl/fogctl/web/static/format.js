@@ -24,6 +24,9 @@ export const figure = known((value, unit) =>
 export const joules = known((value) => (value >= 1e4 ? `${(value / 1e3).toFixed(1)} kJ` : `${value.toFixed(1)} J`));
 export const percent = known((ratio) => `${(100 * ratio).toFixed(0)} %`);
 export const measure = known((value, unit, factor = 1) => `${(value * factor).toFixed(1)} ${unit}`);
+export const bitRate = known((bytes) => (bytes < 125e3 ? `${(bytes / 125).toFixed(0)} kbit/s` : `${(bytes / 125e3).toFixed(1)} Mbit/s`));
+export const progress = ({ done_bytes: done, size_bytes: all, left_s: left }) =>
+  `${size(done)} of ${size(all)}${left == null ? "" : `, about ${duration(left)} left`}`;
 export const moment = known((at) => new Date(at * 1000).toLocaleString("sv")); // Swedish dates are ISO dates
 export const day = (at) => moment(at).slice(0, 10);
 export const byName = new Intl.Collator("en", { numeric: true }).compare;

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from fog_agent.core import AgentCore
+from fog_agent.core import STUCK_S, AgentCore
 from fog_agent.effects import ProbeLink, Say
+from fog_common.bus.base import LinkStats
 from fog_common.ids import COORDINATOR
 from fog_common.wire import messages
+from fog_common.wire.link import TransferState
 from fog_common.wire.messages import Presence, Probe
 from support.agent_core import desired, fresh, wanted
 
@@ -16,11 +18,15 @@ CHUNK = 256 * 1024
 
 def connected(core: AgentCore, now: float, limit: int, bytes_s: float = 1e7, hangs_up: bool = False) -> tuple[list[int], float]:
     """Echo the agent's probes as a broker with this limit does. Returns (lengths of all probes, the time)."""
-    lengths = []
     core.on_timer(now + 10.0)  # shows the presence, whose echo begins a measurement
     core.take()
     now += 10.0
     core.on_message(Presence("pi-1", "n1", online=True), "pi-1", now)
+    return echoed(core, now, limit, bytes_s, hangs_up)
+
+
+def echoed(core: AgentCore, now: float, limit: int, bytes_s: float = 1e7, hangs_up: bool = False) -> tuple[list[int], float]:
+    lengths = []
     while probes := [effect.probe for effect in core.take() if isinstance(effect, ProbeLink)]:
         for probe in probes:
             lengths.append(length := len(messages.encode(probe)))
@@ -82,7 +88,7 @@ def test_a_broker_that_hangs_up_on_long_messages_has_a_limit_too():
     assert core.profile.payload_bytes == 64 * 1024
 
 
-def test_a_limit_that_is_gone_is_noticed_on_the_next_connection_and_a_new_one_while_a_job_runs():
+def test_a_limit_that_is_gone_is_noticed_on_the_next_connection_and_a_new_one_when_a_transfer_is_stuck():
     core = core_of()
     _, now = connected(core, 1.0, 100_000)
     core.on_disconnected(now)
@@ -92,7 +98,10 @@ def test_a_limit_that_is_gone_is_noticed_on_the_next_connection_and_a_new_one_wh
     core.on_message(desired(1, wanted("digits")), COORDINATOR, now)
     core.on_disconnected(now)
     core.on_connected(now)
-    connected(core, now, 50_000)
+    assert connected(core, now, 50_000)[0] == []
+    for at in (now, now + STUCK_S + 1.0):
+        core.on_worker_link("digits", LinkStats(), [TransferState("digits", "cloud-1", True, 0, 10**6)], at)
+    echoed(core, at, 50_000)
     assert core.profile.payload_bytes == 32 * 1024
 
 

@@ -172,22 +172,14 @@ def test_the_links_rate_is_what_many_bytes_take_beyond_an_empty_round_trip(bytes
     assert announced[-1].profile.rtt_s == pytest.approx(0.01, rel=0.1)
 
 
-def test_a_known_link_is_measured_again_only_while_no_job_runs():
+def test_a_known_link_is_not_probed_again():
     core, _, now = measured_link(0.01, 5e6)
-    core.on_message(desired(1, wanted("digits")), COORDINATOR, now)
     for _ in range(3):
         now += 3700.0
         core.on_timer(now)
         core.take()
         core.on_message(Presence("pi-1", "n1", online=True), "pi-1", now + 0.01)
         assert not probes_of(core)
-    core.on_message(desired(2), COORDINATOR, now)
-    core.on_worker_exited("digits", 1, 0, now)
-    now += 100.0
-    core.on_timer(now)
-    core.take()
-    core.on_message(Presence("pi-1", "n1", online=True), "pi-1", now + 0.01)
-    assert probes_of(core)
 
 
 def test_a_probe_of_somebody_else_or_of_the_past_means_nothing():

@@ -102,9 +102,9 @@ def test_every_metric_of_the_table_is_exported():
     assert rounds["+Inf",] == samples["fog_round_duration_seconds_count"][()] == 3 and rounds["1",] == 3 and rounds["0.5",] == 0
 
 
-def test_an_idle_agent_has_at_most_twenty_series():
+def test_an_idle_agent_has_at_most_26_series():
     samples = collected(Exporter(alone()), 1001.0)
-    assert sum(len(samples.get(name, {})) for name in NODE_METRICS) <= 20
+    assert sum(len(samples.get(name, {})) for name in NODE_METRICS) <= 26
     assert set(samples) & set(NODE_METRICS) == set(NODE_METRICS) - {"fog_node_disk_written_bytes_total"}
 
 

@@ -2,7 +2,7 @@
 import { Action } from "../action.js";
 import { download, loadJob, get, post, usePoll } from "../api.js";
 import { Curves } from "../chart.js";
-import { byName, count, duration, figure, hasEnded, joules, percent, short, size, title } from "../format.js";
+import { byName, count, duration, figure, hasEnded, joules, percent, progress, short, size, title } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Tree } from "../tree.js";
 import { Card, Heading, Table, empty, meter, nodeLink, notice, pending, select, sentence, tiles, tone } from "../widgets.js";
@@ -72,7 +72,7 @@ function placed({ tree, ...status }) {
 }
 
 function training(status) {
-  const { bytes, energy_j: energy, privacy } = status;
+  const { bytes, link_bytes: carried, energy_j: energy, privacy } = status;
   const amount = ({ budget }, value) => (budget.endsWith("bytes") ? size : budget.endsWith("joules") ? joules : duration)(value);
   const budgets = [
     ["Budget", (use) => `${use.budget.replace("_", " ")} ${use.node}`],
@@ -94,6 +94,7 @@ function training(status) {
         .map((each) => [title(each), figure(status.metrics[each.name], each.unit), each.title.slice(title(each).length).trim() || "latest"]),
       ["Round", `${status.round} of ${status.rounds}`, duration(status.wall_s)],
       ["Bytes", size(bytes.total), `${size(bytes.up)} up, ${size(bytes.d2d)} D2D`],
+      carried && ["Sent on the links", size(carried.sent), `${size(carried.received)} received, ${size(carried.downloaded)} downloaded`],
       ["Energy", joules(energy.value), energy.source && `for training, ${energy.source}`],
       privacy?.epsilon_spent != null && ["Privacy spent", `ε ${short(privacy.epsilon_spent)}`, `per ${privacy.unit}`],
     ])}
@@ -125,6 +126,7 @@ export function Job({ name }) {
     <${Heading} name=${name} state=${status.state} about=${about.filter(Boolean).join(" · ")}>${actions(status)}<//>
     <div class="card status ${tone(status.state)}">
       <p>${sentence(status.line)}</p>
+      ${status.transfers?.slice(0, 4).map((each) => html`<p>${each.sender} sends to ${each.receiver}: ${progress(each)}</p>`)}
       ${!status.serving && html`<progress aria-label="Rounds" value=${status.round / (status.rounds || 1)} />`}
     </div>
     ${status.problems.slice(0, 10).map((problem) => notice(problem))}

@@ -1,7 +1,7 @@
 // Node: its profile, data sets, workers and their logs.
 import { Action } from "../action.js";
 import { post, useAnswer } from "../api.js";
-import { count, day, duration, items, measure, nodeState, pairs, percent, short, size } from "../format.js";
+import { bitRate, count, day, duration, items, measure, nodeState, pairs, percent, progress, short, size } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Card, Heading, Table, badge, chips, facts, jobLink, notice, pending, tiles } from "../widgets.js";
 import { WorkerLog, readsWorkerLogs } from "./logs.js";
@@ -30,6 +30,21 @@ const drain = ({ node, draining: undo }) => html`
   <${Action} name=${undo ? "Undrain" : "Drain"} needs="admin" subject=${node}
     about=${undo ? "The node takes tasks again." : "Its tasks move elsewhere, and it gets no new ones. Tasks that need its data finish their round."}
     command=${() => ["node", "drain", node, ...(undo ? ["--undo"] : [])]} run=${() => post("node.drain", { node, undo })} />`;
+
+const linkCard = (link) => html`
+  <${Card} name="Link">
+    ${facts([
+      link.metered && ["Kind", "metered"],
+      ["Rate", `${bitRate(link.up_bytes_per_s)} up, ${bitRate(link.down_bytes_per_s)} down`],
+      link.max_bytes_per_s != null && ["Cap on training and downloads", bitRate(link.max_bytes_per_s)],
+      ["Shortest round trip", measure(link.rtt_s, "ms", 1000)],
+      ["Reconnections", String(link.reconnections)],
+      ["Today", size(link.day_bytes)],
+      ["This month", size(link.month_bytes) + (link.max_month_bytes ? ` of ${size(link.max_month_bytes)}` : "")],
+      link.absence && ["Last away because", link.absence],
+      ...link.transfers.map((each) => [`${each.job} ${each.sending ? "sends to" : "receives from"} ${each.peer}`, progress(each)]),
+    ])}
+  <//>`;
 
 export function Node({ name }) {
   const poll = useAnswer("node.show", { node: name });
@@ -88,6 +103,7 @@ export function Node({ name }) {
       <//>
       <${Card} name="Data sets"><${Table} rows=${dataSets} columns=${contents} none="Its agent.yaml lists no data set." /><//>
     </div>
+    ${node.link && linkCard(node.link)}
     <${Card} name="Workers"><${Table} rows=${node.workers} id=${(worker) => worker.job} columns=${workers} none="No job runs here." /><//>
     ${logged && html`<${Card} name="Log of ${logged}"><${WorkerLog} job=${logged} node=${name} /><//>`}`;
 }

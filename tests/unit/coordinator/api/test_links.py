@@ -1,0 +1,86 @@
+"""What people see of links: in a node's details, and in a job's status."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import pytest
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from fog_common.wire.api.jobs import JobStatus, LinkBytes
+from fog_common.wire.link import LinkReport, TransferState
+from fog_common.wire.messages import Heartbeat, Presence
+from fog_coordinator.api.nodes import node_details
+from fog_coordinator.api.status import status
+from fogctl.show.watch import summary
+from fogctl.verbs.nodes import node_lines
+from support.reports import LINK, MeasuringNode
+from support.stand_ins import StandIn, World
+
+
+@dataclass
+class Linked(MeasuringNode):
+    link: LinkReport = LINK
+
+    def heartbeat(self, now: float) -> Heartbeat:
+        return replace(super().heartbeat(now), link=self.link)
+
+
+def running(*nodes: StandIn) -> World:
+    world = World(StandIn("cloud-1", "cloud", "cloud"), *nodes)
+    world.run(1.0)
+    world.submit()
+    world.run(2.0)
+    world.train()
+    world.run(6.0)
+    return world
+
+
+def status_of(world: World) -> JobStatus:
+    assert world.core is not None
+    return status(world.core, world.now, world.core.book["digits"].job)
+
+
+def test_a_transfer_and_the_link_are_shown_for_the_job_and_for_the_node():
+    link = replace(LINK, absence="the machine rebooted", transfers=(TransferState("digits", "cloud-1", True, 1 << 20, 4 << 20, 75.0),))
+    world = running(Linked("pi-1", link=link), StandIn("pi-2"))
+    assert ("transfer", "pi-1 sends to cloud-1: 1.0 MiB of 4.0 MiB, about 1 min 15 s left") in summary(status_of(world))
+    lines = node_lines(node_details(world.core, world.now, world.core.registry.get("pi-1")))
+    first = lines.index("  link: round trip 80 ms, up 256 kbit/s, down 2.0 Mbit/s, 3 reconnections")
+    assert lines[first + 1 : first + 4] == [
+        "    traffic: 1.0 MiB today, 20.0 MiB of 500.0 MiB this month",
+        "    last away because the machine rebooted",
+        "    job digits sends to cloud-1: 1.0 MiB of 4.0 MiB, about 1 min 15 s left",
+    ]
+
+
+def test_bytes_that_nodes_do_not_report_are_not_shown_as_zero():
+    assert status_of(running(StandIn("pi-1"), StandIn("pi-2"))).link_bytes is UNSET
+    counts = status_of(running(Linked("pi-1"), StandIn("pi-2"))).link_bytes
+    assert isinstance(counts, LinkBytes) and counts.sent > counts.received > 0 and counts.downloaded == 5000 and counts.nodes_unreported >= 1
+
+
+@pytest.mark.parametrize(
+    ("link", "wait_s"),
+    [
+        (LINK, 10.0),
+        (replace(LINK, transfers=(TransferState("digits", "cloud-1", True, 1, 4),)), 120.0),
+        (replace(LINK, recent_outage_s=40.0), 80.0),
+        (replace(LINK, recent_outage_s=1e9), 600.0),
+    ],
+)
+def test_a_round_waits_longer_for_a_node_behind_a_bad_link(link: LinkReport, wait_s: float):
+    world = running(Linked("pi-1", link=link), StandIn("pi-2"))
+    world.core.on_presence(world.now, Presence("pi-1", world.core.registry.get("pi-1").nonce, online=False))
+    world.core.on_timer(world.now + 1.0)
+    (until,) = [wait.until for wait in status_of(world).waits if wait.who == ("pi-1",) and wait.until is not None]
+    assert until == pytest.approx(world.now + wait_s)
+
+
+def test_a_node_at_its_monthly_limit_gets_no_new_job():
+    world = World(StandIn("cloud-1", "cloud", "cloud"), StandIn("pi-1"), Linked("pi-2", link=replace(LINK, month_bytes=1 << 40)))
+    world.run(1.0)
+    world.submit()
+    world.run(2.0)
+    assert "pi-2" not in {task.node for task in status_of(world).tasks}
