@@ -20,6 +20,8 @@ REJOIN_S: Final = 4.0
 CUT_S: Final = 1.0
 MIN_CUT_BYTES: Final = 8 * 1024
 """A broken connection may cost what the link carries in CUT_S, or this much if that is more."""
+OVERLAP: Final = 0.005
+"""Share of all bytes that may repeat in any case: after a change of the chunk size, the first new chunk overlaps the last old one."""
 MARK: Final = b"\x7b"
 MIN_RUN_BYTES: Final = 48
 """Shorter runs of bytes may be equal by chance."""
@@ -78,10 +80,10 @@ class RepeatOracle:
     def violations(self) -> list[str]:
         found, rates, breaks = [], self._link.schedule.link, self._link.breaks
         for verb, counter, bytes_per_s in (("sent", self.up, rates.up_bytes_s), ("received", self.down, rates.down_bytes_s)):
-            allowed = breaks * max(MIN_CUT_BYTES, round(CUT_S * bytes_per_s))
+            allowed = round(breaks * max(MIN_CUT_BYTES, CUT_S * bytes_per_s) + OVERLAP * counter.total_bytes)
             if counter.repeated_bytes > allowed:
                 found.append(
                     f"bytes twice: {self._node} {verb} {counter.total_bytes} B, of which {counter.repeated_bytes} B had crossed its link before; "
-                    f"{breaks} broken connections excuse {allowed} B"
+                    f"{allowed} B are allowed after {breaks} broken connections"
                 )
         return found

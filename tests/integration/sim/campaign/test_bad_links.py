@@ -5,11 +5,12 @@ from __future__ import annotations
 import random
 
 import pytest
+from support.few import few
 
 from fog_common.bus.base import Received
 from fog_learning.core.job_reader import job_from
 from fog_sim.bad_link import Cycle, LinkSchedule
-from fog_sim.campaign import bad_links
+from fog_sim.campaign import bad_links, chaos
 from fog_sim.campaign.link_oracles import EXCHANGE_S, REJOIN_S, SLACK, RepeatCounter, carried_by
 from fog_sim.links import LinkModel
 from fog_sim.network import Connection, Packet
@@ -17,6 +18,14 @@ from fog_sim.network import Connection, Packet
 LINK = LinkModel(up_bytes_s=50_000, down_bytes_s=100_000, latency_s=0.04)
 STEADY = bad_links.Conditions(update_bytes=200_000, train_s=1.0, links={"node-1": LinkSchedule(LINK)})
 BLOB = random.Random(0).randbytes(400_000)
+
+
+@pytest.mark.parametrize(
+    ("name", "seed"), few([("link-star", 2), ("link-replicas", 5), ("link-root", 0), ("link-tree-head", 4), ("link-compressed", 3)], 1, 3)
+)
+def test_a_job_ends_in_time_and_sends_nothing_twice(name: str, seed: int):
+    (played,) = chaos.link_campaign(seed, 1, name)
+    assert (played.violations, played.whole) == ((), True)
 
 
 def violations_with(monkeypatch: pytest.MonkeyPatch, scenario: str, copies: int) -> list[str]:
