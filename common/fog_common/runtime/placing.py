@@ -3,7 +3,8 @@
 `Placer.place` takes these steps, in this order:
 
 1. compare: instances that are gone, instances that have come, whether the root is among these (`root_saved` is then unknown);
-2. give up letters to instances that are gone, and answers to ingress peers that are; messages to a silent one wait for it;
+2. give up letters to instances that are gone, and answers to ingress peers that are; messages to a silent one wait for it,
+   and one that is back is asked what it has;
 3. drop tasks that are not this node's any more, and letters with rows whose owners have withdrawn their consent: before step 4, or they would be
    offered under the new view;
 4. stamp letters with the new view;
@@ -58,6 +59,9 @@ class Placer:
         if fell_back or (old.above != hosted.table.above and not hosted.table.mine(new.root)):
             hosted.root_saved = -1  # unknown until the root, or who stands above now, tells of a safe Save again
         self._give_up(gone)
+        for peer in come:
+            if peer.task in old.peers and (old.peers[peer.task].node, old.peers[peer.task].since) == (peer.node, peer.since):
+                hosted.endpoint.peer_returned(peer.node)
         self._shut(old)
         for name, task in list(hosted.tasks.items()):
             if not hosted.table.stays(task.peer):

@@ -193,6 +193,10 @@ class Endpoint:
         """Drop all outstanding letters to a node whose instance is gone."""
         self._sender.forget_peer(node)
 
+    def peer_returned(self, node: str) -> None:
+        """The node has been away. From now on it is asked what it has before a blob is sent to it."""
+        self._sender.outbox.memory(node).has_returned = True
+
     def reset_peer(self, node: str, for_good: bool) -> None:
         """Drop all letters to and from a peer. for_good: also the numbering of those to it, so that nothing of it stays."""
         self._sender.forget_peer(node)

@@ -195,16 +195,13 @@ class Outbox:
         self.ready[line.peer] = line
 
     def restart(self, flow: Flow) -> None:
-        """Send a blob again, because the peer does not know it. If it had a part, that may be left over, so it is asked first."""
-        if flow.received:
-            if flow.passing is not None:
-                flow.passing.leave(flow)
-            flow.restart(hint=True)
-        elif flow.passing is not None:
+        """Send a blob again, because the peer does not know its number. It may still have the bytes, so it is asked first."""
+        if flow.passing is not None and not flow.received:
             flow.nothing_there()
-        else:
-            flow.restart(hint=flow.hint)
-            flow.line.wake(flow)
+            return
+        if flow.passing is not None:
+            flow.passing.leave(flow)
+        flow.restart(hint=True)
 
     def restart_line(self, line: PeerLine) -> None:
         """Send all letters and blobs of a line again, because the peer is a new process."""

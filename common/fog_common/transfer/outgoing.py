@@ -43,12 +43,14 @@ class Stream:
 class PeerMemory:
     """What is known of a peer. It outlives the line, so that a peer that returns is asked what it has, and its link need not be learned again."""
 
-    __slots__ = ("down_bytes_per_s", "held")
+    __slots__ = ("down_bytes_per_s", "has_returned", "held")
 
     def __init__(self) -> None:
         self.held: dict[str, None] = {}
         self.down_bytes_per_s = 0
         """0: fast."""
+        self.has_returned = False
+        """The peer has been away, so it may have got a blob by another way than this host believes."""
 
     def hold(self, digest: str) -> None:
         self.held.pop(digest, None)

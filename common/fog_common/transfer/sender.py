@@ -14,7 +14,7 @@ from fog_common.transfer.frames import CHUNK_HEAD_BYTES, MAX_STATES, Ack, BlobPa
 from fog_common.transfer.letters import Address, Content, PublishFrame, TransferLimits
 from fog_common.transfer.outbox import Outbox
 from fog_common.transfer.outgoing import Parcel, PeerLine, Sending
-from fog_common.transfer.sizing import window_frames
+from fog_common.transfer.sizing import WINDOW_S, slower, window_frames
 
 PROBED = 512
 """Largest number of letters in one probe."""
@@ -41,10 +41,16 @@ class Sender:
         for flow in sending.flows:
             if defer_s <= 0.0:
                 flow.until = 0.0
+                flow.hint = flow.hint or (flow.users == 1 and self._asks_first(line, flow.parcel))
             elif flow.users == 1 and frames.is_hash(flow.parcel.digest):  # otherwise an earlier letter carries it already
                 flow.until, flow.hint = now + defer_s, True
         line.offers[sending.id] = sending
         self.outbox.ready[line.peer] = line
+
+    def _asks_first(self, line: PeerLine, parcel: Parcel) -> bool:
+        """Whether a round trip is worth it, to learn whether the peer has the blob from a cast or from another node."""
+        bytes_per_s = slower(self.outbox.up_bytes_per_s, line.memory.down_bytes_per_s)
+        return frames.is_hash(parcel.digest) and (line.memory.has_returned or 0 < bytes_per_s * WINDOW_S < parcel.size)
 
     def cast(self, now: float, topic: str, stream_name: str, members: Sequence[Address], content: Content, key: Hashable) -> None:
         if not members:
@@ -137,6 +143,7 @@ class Sender:
         line = self.hear(node, ack.incarnation)
         if line is not None:
             answers.apply(self.outbox, now, line, ack)
+            line.memory.has_returned |= ack.reconnected
             if ack.reconnected and self._online:
                 self._ask_at_once(now, line)
 

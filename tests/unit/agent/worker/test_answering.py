@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from fog_agent.worker import pipe, threads
 from fog_agent.worker.frames import Assign, Stop, WorkerSetup
-from fog_common.bus.base import BrokerConfig, Received
+from fog_common.bus.base import BrokerConfig, LinkStats, Received
 from fog_common.files.folder import FileFolder
 from fog_common.wire.devices import DeviceTable
 from fog_common.wire.serving import Deployment, Export, Release
@@ -28,6 +28,7 @@ class QueueingBus:
     """A connection that sends nothing."""
 
     queued_bytes = 0
+    stats = LinkStats()
 
     def queue(self, topic: str, payload: bytes, copy: bool) -> None:
         self.queued_bytes += len(payload)

@@ -130,7 +130,7 @@ def test_chunks_and_window_follow_the_senders_uplink():
     ada.endpoint.set_link(LinkRates(up=THIN))
     tap = Tap(net)
     send(net, ada, bob, ada.add(BLOB))
-    net.run(0.1)
+    net.run(0.7)
     assert max(tap.sizes) < MIN_FRAME_BYTES
     assert 4 * THIN < sum(tap.sizes) <= 8 * THIN
     net.run()
@@ -230,6 +230,17 @@ def test_a_slow_node_asks_before_it_returns_a_blob_to_where_it_came_from():
     send(net, bob, ada, blob)
     net.run(20.0)
     assert (bob.acked, tap.sizes) == ([(1, "ada")], [])
+
+
+def test_a_peer_that_has_returned_is_asked_even_for_a_blob_that_it_was_never_sent():
+    net = Net()
+    ada, bob = pair(net, SMALL)
+    bob.add(BLOB)
+    ada.endpoint.peer_returned("bob")
+    tap = Tap(net)
+    send(net, ada, bob, ada.add(BLOB))
+    net.run()
+    assert (ada.acked, tap.sizes) == ([(1, "bob")], [])
 
 
 def test_small_blobs_leave_the_offers_frame_when_that_never_gets_through():
