@@ -59,8 +59,7 @@ def test_a_load_that_hangs_stalls_no_answer_and_a_run_that_hangs_loses_no_reques
     daemon.settimeout(LIMIT_S)
     worker = threads.Worker(own, WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), str(tmp_path), "digits", 1))
     over, trimmed, thread = threading.Event(), threading.Event(), threading.Thread(target=worker.run, daemon=True)
-    monkeypatch.setattr(worker, "_connect", lambda filters: None)
-    worker._bus = QueueingBus()
+    monkeypatch.setattr(worker, "_connect", lambda filters: setattr(worker, "_bus", QueueingBus()))
     monkeypatch.setattr(worker, "_read_pipe", lambda: None)  # it would end this process
     monkeypatch.setattr(threads, "first_backend", lambda setup, job, wanted: StandinSessions(job, {}, 1))
     monkeypatch.setattr(threads, "return_freed_memory", trimmed.set)
