@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 
 import pytest
-from support.few import few
 
 from fog_common.bus.base import Received
 from fog_learning.core.job_reader import job_from
@@ -14,6 +13,7 @@ from fog_sim.campaign import bad_links, chaos
 from fog_sim.campaign.link_oracles import EXCHANGE_S, REJOIN_S, SLACK, RepeatCounter, carried_by
 from fog_sim.links import LinkModel
 from fog_sim.network import Connection, Packet
+from support.few import few
 
 LINK = LinkModel(up_bytes_s=50_000, down_bytes_s=100_000, latency_s=0.04)
 STEADY = bad_links.Conditions(update_bytes=200_000, train_s=1.0, links={"node-1": LinkSchedule(LINK)})
