@@ -9,11 +9,14 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, Final
 
+import msgspec
+
 from bench.links.fleet import NODE, ShapedFleet
 from bench.links.link import LTE, Link
 from bench.links.row import Row, missed
 from bench.links.traffic import Traffic
 from bench.peers.deployment import Failed
+from fog_common.wire.api.jobs import RoundShown
 from fog_common.wire.api.states import ENDED
 from fog_common.wire.api.verbs import ReadJob
 
@@ -21,6 +24,8 @@ JOB: Final = "bench"
 MIN_RATE_SHARE: Final = 0.85
 MAX_BYTES_RATIO: Final = 1.3
 CAP_TOLERANCE: Final = 0.1
+MAX_CONSENSUS_ERROR: Final = 1e-5
+"""Two peers that have mixed their models differ only by rounding."""
 
 
 @dataclass(frozen=True)
@@ -146,6 +151,11 @@ def _beside_plain_copy(spec: Round, fleet: ShapedFleet) -> tuple[Outcome, Traffi
     return outcome, plain
 
 
+def _has_all_updates(closed: RoundShown, nodes: int) -> bool:
+    """Peers of gossip also report a round in which they gave up on each other. Only their disagreement shows that."""
+    return closed.updates == nodes and (closed.numbers.get("consensus_error") or 0.0) < MAX_CONSENSUS_ERROR
+
+
 def _train(spec: Round, fleet: ShapedFleet) -> Outcome:
     """Run the job until it ends or the time is over."""
     shaper, submitted_at = fleet.shapers[NODE], time.monotonic()
@@ -165,13 +175,16 @@ def _train(spec: Round, fleet: ShapedFleet) -> Outcome:
             raise Failed("the job is not sealed")
         if status.state not in ENDED:
             return False
-        full_rounds = sum(closed.updates > len(spec.trainers) for closed in status.history)
+        full_rounds = sum(_has_all_updates(closed, 1 + len(spec.trainers)) for closed in status.history)
         failure = None if full_rounds == spec.rounds else f"{status.state} without the node's update"
         return True
 
     with contextlib.suppress(TimeoutError):
         fleet.wait("the round", is_over, spec.limit_s)
     traffic = Traffic(shaper, submitted_at, shaper.transfer_began_at, time.monotonic())
+    if traffic.new_bytes(shaper.down) < sum(spec.sizes[::2]) or traffic.new_bytes(shaper.up) < sum(spec.sizes[1::2]):
+        failure = failure or "ended without one of the node's transfers"
+    (fleet.folder / "history.json").write_bytes(msgspec.json.encode(fleet.client.ask(ReadJob(JOB, 0)).history))
     (fleet.folder / "timeline.tsv").write_text(traffic.timeline())
     (fleet.folder / "status.txt").write_text(fleet.fogctl("job", "status", JOB))
     return Outcome(traffic, failure, online_at)

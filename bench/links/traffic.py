@@ -34,6 +34,9 @@ class Traffic:
     def ip_bytes(self, direction: Direction) -> int:
         return sum(packet.ip_bytes for packet in direction.between(self.submitted_at, self.ended_at))
 
+    def new_bytes(self, direction: Direction) -> int:
+        return sum(packet.new_bytes for packet in direction.between(self.submitted_at, self.ended_at))
+
     @property
     def all_ip_bytes(self) -> int:
         return self.ip_bytes(self.shaper.up) + self.ip_bytes(self.shaper.down)
