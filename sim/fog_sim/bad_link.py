@@ -30,6 +30,7 @@ HANDSHAKE_ROUND_TRIPS: Final = 5
 HANDSHAKE_BYTES: Final = 2500
 """In each direction, mostly certificates."""
 PING_S: Final = BrokerConfig().keepalive_s
+NO_ANSWER: Final = "no answer"
 
 
 class Cycle(Struct, frozen=True):
@@ -154,6 +155,10 @@ class BadLink:
         """Of each connection that is online."""
         self._wills: dict[Connection, None] = {}
         """Connections that the node has given up, and the broker has not."""
+        self._lost_at: dict[Connection, float] = {}
+        """Start of the outage that has ended a connection, until it is back."""
+        self._outage_s: dict[Connection, float] = {}
+        """For how long each connection was away last."""
 
     def start_flapping(self) -> None:
         """Begin the first cycle now."""
@@ -167,7 +172,8 @@ class BadLink:
 
     def opened(self, connection: Connection) -> None:
         self._publish_will(connection)
-        self._sent_at[connection] = self._kernel.now
+        now = self._sent_at[connection] = self._kernel.now
+        self._outage_s[connection] = now - self._lost_at.pop(connection, now)
 
     def closed(self, connection: Connection) -> None:
         self._sent_at.pop(connection, None)
@@ -183,8 +189,14 @@ class BadLink:
         self.down.put(connection, packet, arrive)
 
     def stats(self, connection: Connection) -> LinkStats:
-        up, down = self.up.measured_bytes_per_s(connection), self.down.measured_bytes_per_s(connection)
-        return LinkStats(up_bytes_per_s=up, down_bytes_per_s=down, rtt_s=self._rtt_s, reconnections=max(0, connection.session - 1))
+        return LinkStats(
+            up_bytes_per_s=self.up.measured_bytes_per_s(connection),
+            down_bytes_per_s=self.down.measured_bytes_per_s(connection),
+            rtt_s=self._rtt_s,
+            reconnections=max(0, connection.session - 1),
+            outage_s=self._outage_s.get(connection, 0.0),
+            outage_reason=NO_ANSWER if connection.session > 1 else "",
+        )
 
     # -- outages ---------------------------------------------------------------------------
 
@@ -220,8 +232,8 @@ class BadLink:
         if connection.online:
             self.breaks += self._last_break != self._off_until
             self._last_break = self._off_until
-            self._wills[connection] = None
-            self._broker.drop(connection, "no answer", with_will=False)
+            self._wills[connection], self._lost_at[connection] = None, self.outages[-1][0]
+            self._broker.drop(connection, NO_ANSWER, with_will=False)
 
     def _broker_gives_up(self, connection: Connection) -> None:
         self._node_gives_up(connection)  # it would within seconds

@@ -15,6 +15,7 @@ from fog_agent.assignments import Stored
 from fog_agent.core import AgentCore, Sample
 from fog_agent.exchange import AgentExchange
 from fog_agent.supervisor import AgentLimits
+from fog_agent.traffic import Date
 from fog_common.bus.base import BusEvent
 from fog_common.energy.hardware import board_of
 from fog_common.energy.model import Parts
@@ -25,6 +26,7 @@ from fog_common.identity.roles import Keys
 from fog_common.telemetry.metrics import USES, joules
 from fog_common.telemetry.speed import Speed, speed_facts
 from fog_common.wire.data_stats import StatsAnswer
+from fog_common.wire.link import TransferState
 from fog_common.wire.logs import LogPiece
 from fog_common.wire.messages import Placement, Profile, WorkerState
 from fog_learning.serving.inference.messages import InferReply, InferRequest
@@ -37,6 +39,8 @@ from fog_sim.network import Connection
 from fog_sim.worker import FULL, SimWorker, World
 
 COUNTERS: Final = {use: joules("modelled", use) for use in USES}
+TODAY: Final = Date(2000, 1, 1)
+"""The simulation has no calendar."""
 
 
 class SimNode:
@@ -219,15 +223,21 @@ class SimNode:
 
     def _bus_event(self, event: BusEvent) -> None:
         if self._exchange is not None:
+            self._report_link()
             with contextlib.suppress(WireError):
                 self._exchange.on_bus(self.world.kernel.now, event)
             self._after()
 
     def _timer(self) -> None:
         if self.core is not None:
+            self._report_link()
             self.core.on_measured(self._sample())
             self.core.on_timer(self.world.kernel.now)
             self._after()
+
+    def _report_link(self) -> None:
+        if self.core is not None and self.connection is not None and (stats := self.connection.stats) is not None:
+            self.core.on_link(stats, TODAY, self.world.kernel.now)
 
     def _sample(self) -> Sample:
         """Joules since the agent began, by use; those of workers as far as they have reported."""
@@ -243,6 +253,10 @@ class SimNode:
         if self.core is not None and self.alive:
             self._reported[worker.job, worker.incarnation] = replace(worker.joules)
             self.core.on_worker_state(worker.job, state, urgent, self.world.kernel.now)
+            if worker.connection is not None and (stats := worker.connection.stats) is not None:
+                under_way = worker.core.host.endpoint.transfers() if worker.core.host is not None else []
+                transfers = [TransferState(worker.job, each.node, each.sending, max(0, each.done_bytes), each.size_bytes) for each in under_way]
+                self.core.on_worker_link(worker.job, stats, transfers, self.world.kernel.now)
             self._after()
 
     def worker_exited(self, worker: SimWorker, code: int) -> None:

@@ -69,6 +69,7 @@ def test_a_longer_outage_loses_what_was_partly_sent_in_both_directions():
     assert net.worker.times(Disconnected) == [13.0], "nothing was acknowledged for 8 s"
     assert 45.0 + net.link.schedule.handshake_s <= net.worker.times(Connected)[1] <= 48.0
     assert net.link.breaks == 1
+    assert net.link.stats(net.worker.bus).outage_s == net.worker.times(Connected)[1] - 5.0
 
 
 def test_a_node_that_is_back_before_the_broker_has_noticed_has_its_will_published_first():
