@@ -1,6 +1,6 @@
 """paho's client with what it does not tell or do by itself: who ended the connection, bulk without copies, and the options of its socket.
 
-`PahoClient` overrides private methods of paho. If they are missing, `client_class` gives `PlainClient`, which uses only the public ones.
+`PahoClient` overrides private methods of paho. If they are missing, `client_class` gives `PlainClient`, which works without them.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ from fog_common.errors import WireError
 
 log = logging.getLogger(__name__)
 
+CONNECT_S: Final = 10.0
+"""Timeout of TCP, TLS and CONNACK, each."""
 READ_BYTES: Final = 64 * 1024
 """Bytes that one read takes beyond the end of the begun packet."""
 LONGEST_READ: Final = 1 << 20
@@ -42,6 +44,8 @@ class PlainClient(paho.Client):
     hung_up = False
     """The broker closed the connection; paho reports only that it is lost."""
     fault: OSError | WireError | None = None
+    reached = False
+    """TCP has connected, and the TLS handshake has begun."""
     read_bytes = 0
     """Bytes read so far; 0 if paho reads."""
 
@@ -63,6 +67,11 @@ class PlainClient(paho.Client):
     def publish_once(self, topic: str, payload: bytes | bytearray, retain: bool) -> None:
         """Queue a message with QoS 0, behind all packets that wait."""
         self.publish(topic, payload, 0, retain)
+
+    def _ssl_wrap_socket(self, tcp_sock: socket.socket) -> ssl.SSLSocket:
+        """TCP may have a short timeout, but a broker that is busy with a whole fleet's handshakes gets the full time."""
+        self.reached, self._connect_timeout = True, CONNECT_S
+        return super()._ssl_wrap_socket(tcp_sock)
 
     def gather(self) -> bool:
         """Before a poll: let the socket count as readable only when most of the begun packet is there. True if it does so now."""

@@ -26,7 +26,7 @@ from paho.mqtt.reasoncodes import ReasonCode
 from fog_common.bus.access import MQTT_MAX_PAYLOAD, password, payload_limit
 from fog_common.bus.backoff import Ending
 from fog_common.bus.base import BrokerConfig, Connected, Denied, Received, Will
-from fog_common.bus.client import LONGEST_READ, PahoClient, PlainClient, client_class, drained_close, limit_unsent, opened
+from fog_common.bus.client import CONNECT_S, LONGEST_READ, PahoClient, PlainClient, client_class, drained_close, limit_unsent, opened
 from fog_common.bus.keepalive import MAX_IDLE_S, Keepalive, NatTimeout
 from fog_common.bus.line import BusLine, SoleSeat
 from fog_common.bus.sendqueue import Queued
@@ -53,7 +53,6 @@ TICK_MS: Final = 1000
 """Longest wait between two checks of the keepalive."""
 CHECK_S: Final = 0.25
 """Shortest time between them."""
-CONNECT_S: Final = 10.0  # timeout of TCP, TLS and CONNACK, each
 CLOSE_S: Final = 2.0
 """Time that close() gives the queue to drain."""
 DEAF_S: Final = 30.0
@@ -219,7 +218,7 @@ class MqttConnection:
             if config.has_tls and isinstance(error, ssl.SSLError | ConnectionResetError):
                 why = getattr(error, "reason", None) or error.strerror
                 return ConnectionEnd("refused", f"{self._where} ends the TLS handshake ({why}); is broker.port that of a listener with TLS?")
-            no_link = isinstance(error, OSError) and error.errno not in (errno.ECONNREFUSED, errno.ECONNRESET)
+            no_link = not client.reached and isinstance(error, OSError) and error.errno not in (errno.ECONNREFUSED, errno.ECONNRESET)
             return ConnectionEnd("no_link" if no_link else "unreachable", f"cannot reach {self._where}: {getattr(error, 'strerror', None) or error}")
         try:
             limit_unsent(client.socket(), self._ahead_bytes // 2)
