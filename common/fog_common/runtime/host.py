@@ -153,6 +153,7 @@ class Host:
         self._inbound = Inbound(self._hosted, self._barrier, self._placing)
         endpoint.purpose_of = self._inbound.purpose
         self._stepping = Stepping(self._hosted, self._barrier)
+        self._was_connected = False
 
     # -- from the shell --------------------------------------------------------------------
 
@@ -280,7 +281,8 @@ class Host:
 
     def on_connected(self, now: float) -> None:
         self._hosted.stimuli.note(now, "connected", "")
-        self.endpoint.connected(now)
+        self.endpoint.connected(now, self._hosted.table.likely_senders() if self._was_connected else ())
+        self._was_connected = True
         for timeouts in (self._hosted.copies.timeouts, self._hosted.fetches.timeouts):
             timeouts.connected(now)
         self._pump(now)

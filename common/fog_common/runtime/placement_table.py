@@ -14,6 +14,7 @@ from fog_common.wire.topics import BULK, SESSION_MARK
 CASTERS: Final = 8
 """Nodes by whose names a host subscribes to casts. Where more may cast to one role, it subscribes to those of any node: filters by name would
 grow with the square of the nodes."""
+LIKELY_SENDERS: Final = 16
 
 
 class Table:
@@ -115,6 +116,11 @@ class Table:
         tasks = [peer for peer in self.peers.values() if may_cast(peer.role, role)]
         nodes = {node for peer in tasks for node in (peer.node, self.placement.buddies.get(peer.task, "")) if node} - {self._me.node}
         return nodes if len(nodes) <= CASTERS else {""}
+
+    def likely_senders(self) -> list[Address]:
+        """The other live nodes if they are few, otherwise those above this one."""
+        nodes = [node for node in self._incarnations if node != self._me.node]
+        return [address for node in (nodes if len(nodes) <= LIKELY_SENDERS else self.above) if (address := self.address_of(node)) is not None]
 
     def keeps(self, task: str) -> bool:
         """Whether this node keeps copies of the task's Saves."""

@@ -12,7 +12,7 @@
    message of a new instance never comes before its `Joined`;
 6. open tasks that are new here, from a Save of this disk, of another node, or from the beginning;
 7. send again: kept messages to new instances, refused letters, messages that silent tasks missed;
-8. copy the newest Saves again whose copies are not confirmed, or whose buddy changed;
+8. copy the newest Saves again whose copies are neither confirmed nor arriving, or whose buddy changed;
 9. listen to the casts of this node's roles; end the job with its present model if the table says stop; hand in a lost result again.
 
 The host then takes letters that waited for this view (fog_common.runtime.inbound).
@@ -131,7 +131,8 @@ class Placer:
     def _copy_anew(self, now: float, old: Table, fell_back: bool) -> None:
         hosted = self._hosted
         for name in hosted.tasks:
-            unconfirmed = hosted.copies.unconfirmed(name) or (fell_back and name == hosted.table.root)
+            may_be_lost = hosted.copies.unconfirmed(name) and not hosted.copies.is_arriving(name, hosted.table.buddy(name))
+            unconfirmed = may_be_lost or (fell_back and name == hosted.table.root)
             moved = old.view > 0 and old.buddy(name) != hosted.table.buddy(name)
             if moved:
                 hosted.troubles.pop(name, None)  # of the old buddy

@@ -30,13 +30,14 @@ def apply(outbox: Outbox, now: float, line: PeerLine, ack: Ack) -> None:
         if blob.status == frames.UNKNOWN:
             unknown.add(blob.number)
             continue
-        newest = _blob(now, line, flow, mask, fresh, line.probe_marks.get(blob.number, 0) if echoed else 0)
+        answered = fresh and flow.hint and _answers_offer(ack, flow)
+        newest = _blob(now, line, flow, mask, fresh, answered, line.probe_marks.get(blob.number, 0) if echoed else 0)
         if blob.status != frames.DONE or blob.count:  # otherwise its chunks, and all before them, may still be on the way
             edge = max(edge, newest)
     for state in ack.letters:
         sending = line.letters.get((state.stream, state.seq))
         if sending is not None:
-            if state.status != frames.UNKNOWN:
+            if state.status != frames.UNKNOWN and sending.offers == 1:  # otherwise this may answer an earlier offer (Karn's rule)
                 edge = max(edge, line.unanswered.get(sending.id, 0))
             if state.status == frames.UNKNOWN and sending.offered_serial > asked:
                 continue
@@ -50,6 +51,12 @@ def apply(outbox: Outbox, now: float, line: PeerLine, ack: Ack) -> None:
     outbox.fit(line)
     for name in {sending.cast.id: None for sending in line.letters.values() if sending.cast is not None}:
         outbox.casting[name] = outbox.casts[name]
+
+
+def _answers_offer(ack: Ack, flow: Flow) -> bool:
+    """Whether the peer has seen an offer of this flow. An earlier Ack would lack chunks of a cancelled letter that were still on their way."""
+    known = {(state.stream, state.seq) for state in ack.letters if state.status == frames.KNOWN}
+    return any((sending.known or sending.id in known) and flow in sending.flows for sending in flow.line.letters.values())
 
 
 def _lost_new_cut(sending: Sending, unknown: set[int]) -> bool:
@@ -72,14 +79,14 @@ def _masks(line: PeerLine, ack: Ack) -> list[tuple[Flow, BlobState, int]]:
     return masks
 
 
-def _blob(now: float, line: PeerLine, flow: Flow, mask: int, fresh: bool, mark: int) -> int:
-    """Apply the state of one blob; returns the newest acknowledged serial. mark: see PeerLine.probe_marks."""
-    if mask & ~flow.received or (flow.hint and fresh):
+def _blob(now: float, line: PeerLine, flow: Flow, mask: int, fresh: bool, answered: bool, mark: int) -> int:
+    """Apply the state of one blob; returns the newest acknowledged serial. answered: the flow was waiting for this. mark: see PeerLine.probe_marks."""
+    if mask & ~flow.received or answered:
         flow.heard = now
     newest = flow.learn(mask, fresh)
     if flow.done:
         line.memory.hold(flow.parcel.digest)
-    elif flow.hint and fresh and now >= flow.until:
+    elif answered and now >= flow.until:
         flow.hint, flow.until = False, 0.0
         line.memory.held.pop(flow.parcel.digest, None)
         if flow.passing is not None:

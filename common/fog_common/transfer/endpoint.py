@@ -16,7 +16,7 @@ A blob that is sent again, even in a new letter, goes on where it stopped: the s
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -29,6 +29,7 @@ from fog_common.transfer.blobs import Blobs, Purpose, Space
 from fog_common.transfer.frames import Ack, Offer, Payload
 from fog_common.transfer.guests import Guests
 from fog_common.transfer.letters import (
+    LEAST_CHUNK,
     STALE_VIEW,
     Acked,
     Address,
@@ -221,11 +222,14 @@ class Endpoint:
         return bool(self._sender.outbox.up_bytes_per_s or self._receiver.acks.down_bytes_per_s)
 
     def transfers(self) -> list[Transfer]:
-        """The progress of what is on its way in chunks, for each peer and direction."""
+        """The progress, for each peer and direction, of what travels in chunks, and of long frames that are lost again and again."""
         outgoing = []
         for line in self._sender.outbox.lines.values():
-            if size_bytes := sum(flow.parcel.size for flow in line.flows.values()):
-                outgoing.append(Transfer(line.peer, True, size_bytes - sum(flow.bytes_left for flow in line.flows.values()), size_bytes))
+            chunked_bytes = sum(flow.parcel.size for flow in line.flows.values())
+            done_bytes = chunked_bytes - sum(flow.bytes_left for flow in line.flows.values())
+            lost = [sending.frame_bytes for sending in line.letters.values() if sending.offers > 1 and not sending.known]
+            if size_bytes := chunked_bytes + sum(size for size in lost if size > LEAST_CHUNK):
+                outgoing.append(Transfer(line.peer, True, done_bytes, size_bytes))
         return [*outgoing, *self._receiver.transfers()]
 
     def pending(self) -> list[tuple[Hashable, str, int, float]]:
@@ -266,13 +270,16 @@ class Endpoint:
 
     # -- the bus ---------------------------------------------------------------------------
 
-    def connected(self, now: float) -> None:
-        """Probe the receivers of outstanding letters, because frames on the way may be lost."""
+    def connected(self, now: float, senders: Iterable[Address] = ()) -> None:
+        """Probe the receivers of outstanding letters, and tell the senders, because frames on the way may be lost.
+
+        senders: hosts whose first letter may have been lost during an outage.
+        """
         self._now, self._online = now, True
         if self._sealer is not None:
             self._sealer.draw_salt()
         self._sender.connected(now)
-        self._receiver.reconnected()
+        self._receiver.reconnected(senders)
 
     def disconnected(self, now: float) -> None:
         """Publish no frame until connected()."""

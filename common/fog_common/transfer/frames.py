@@ -152,7 +152,7 @@ class Ack(Struct, frozen=True, array_like=True, tag="ack"):
 
     incarnation: Whole
     of: Whole
-    """Incarnation of the sender's endpoint."""
+    """Incarnation of the sender's endpoint; 0 in an Ack that says only `reconnected`, to a peer from which nothing has come so far."""
     number: Whole
     echo: Whole
     """Number of the last probe received; 0 = none."""

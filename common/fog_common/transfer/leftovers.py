@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from fog_common.buffers import is_large
 from fog_common.transfer.assembly import Assembly
 
 MAX_ENTRIES: Final = 256
@@ -26,6 +27,11 @@ class Leftovers:
     def __contains__(self, digest: object) -> bool:
         return digest in self._entries
 
+    @property
+    def small_bytes(self) -> int:
+        """The full sizes of the blobs that are not large, which always lie on the heap."""
+        return sum(size for blob, _ in self._entries.values() if not is_large(size := _size_bytes(blob))) if self._entries else 0
+
     def keep(self, digest: str, blob: Assembly | memoryview) -> None:
         held_bytes = blob.held_bytes if isinstance(blob, Assembly) else len(blob)
         if not held_bytes:
@@ -40,7 +46,7 @@ class Leftovers:
         if digest not in self._entries:
             return None
         blob, _ = self._entries.pop(digest)
-        return blob if size_bytes == (blob.size if isinstance(blob, Assembly) else len(blob)) else None
+        return blob if size_bytes == _size_bytes(blob) else None
 
     def received(self, size_bytes: int) -> None:
         """Record new bytes of another blob."""
@@ -53,3 +59,7 @@ class Leftovers:
         """Drop everything; returns whether there was anything."""
         entries, self._entries = self._entries, {}
         return bool(entries)
+
+
+def _size_bytes(blob: Assembly | memoryview) -> int:
+    return blob.size if isinstance(blob, Assembly) else len(blob)

@@ -248,7 +248,7 @@ class Outbox:
         for flow in list(line.flows.values()):
             parcel = flow.parcel
             fitting = frame_bytes(bytes_per_s, self.limits.chunk_bytes, parcel.size)
-            too_large = min(parcel.chunk, parcel.size) > MISFIT * fitting and not flow.done
+            too_large = min(parcel.chunk, parcel.size) > MISFIT * fitting and not flow.done and not self._others_go_first(flow)
             too_small = MISFIT * parcel.chunk < fitting and flow.bytes_left > 8 * fitting and self._is_last(flow)
             if (too_large or too_small) and not self._stays_cast(flow):
                 self._recut(parcel, fitting)
@@ -266,6 +266,17 @@ class Outbox:
         """Whether no other peer, which may need the small chunks, is still receiving the blob."""
         others = (line.flows.get(flow.parcel.digest) for line in self.lines.values() if line is not flow.line)
         return all(other is None or other.done for other in others)
+
+    def _others_go_first(self, flow: Flow) -> bool:
+        """Whether peers for which the present chunks are fine are receiving the blob. They finish soon, and should not get small chunks each."""
+        for line in self.lines.values():
+            other = line.flows.get(flow.parcel.digest)
+            if other is None or other.done or line.probing or not (other.outstanding or other.passing):
+                continue
+            bytes_per_s = slower(self.up_bytes_per_s, line.memory.down_bytes_per_s)
+            if flow.parcel.chunk <= MISFIT * frame_bytes(bytes_per_s, self.limits.chunk_bytes, flow.parcel.size):
+                return True
+        return False
 
     def _stays_cast(self, flow: Flow) -> bool:
         """A blob that is cut anew goes to each receiver separately. On a slow uplink that is the greater evil, unless single chunks take too long."""

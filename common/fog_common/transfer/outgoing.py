@@ -18,6 +18,7 @@ HELD: Final = 256
 """Names of blobs remembered per peer as held there, whole or in part."""
 PROBES: Final = 64
 """Probes per peer whose answers still count."""
+GOLDEN_RATIO: Final = 1.6180339887
 LetterId = tuple[str, int]
 
 
@@ -264,6 +265,7 @@ class Sending:
         "long",
         "offered_serial",
         "offered_view",
+        "offers",
         "parcels",
         "refused_view",
         "since",
@@ -283,9 +285,16 @@ class Sending:
         self.known = False
         """The peer has the letter's frame."""
         self.offered_serial = self.offered_view = 0
+        self.offers = 0
+        """Times that the letter has been offered."""
         self.refused_view: int | None = None
         self.due = math.inf
         self.wait = 0.0
+
+    @property
+    def frame_bytes(self) -> int:
+        """Bytes of the body and the blobs inside the letter's own frame."""
+        return 0 if self.long else len(self.content.body) + (sum(parcel.size for parcel in self.parcels) if self.inline else 0)
 
 
 class PeerLine:
@@ -407,6 +416,8 @@ class PeerLine:
                     sending.due, sending.wait = heard + stall_s, stall_s
                 else:
                     sending.wait = min(stall_max_s, max(stall_s, 2 * sending.wait))
-                    sending.due = now + sending.wait
+                    # Probes at a fixed interval could all fall into the outages of a link that flaps at a fixed period.
+                    share = 1 - 0.4 * (self.probe * GOLDEN_RATIO % 1) if sending.wait == stall_max_s else 1
+                    sending.due = now + share * sending.wait
                     yield sending
             self.deadline = min(self.deadline, sending.due)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Final
 
@@ -93,6 +93,8 @@ class OwedAcks:
 MAX_WRONG: Final = 3
 """Number of mismatches between bytes and name after which a blob is refused."""
 REASON_LENGTH: Final = 128
+LEFTOVER_BYTES: Final = 64 << 20
+"""Memory for what is left over of all peers' small blobs."""
 
 
 class Receiver:
@@ -116,6 +118,7 @@ class Receiver:
         self.acks = OwedAcks(incarnation)
         self._underway = Underway()
         self._sweep_at = math.inf
+        self._to_greet: list[Address] = []
         self.outputs: list[Output] = []
 
     # -- who may send ----------------------------------------------------------------------
@@ -141,6 +144,7 @@ class Receiver:
                 source.address, (source.topic, source.plane) = address, self._way(address)
             if source.lost:
                 self.welcome(node)
+        self._bound_leftovers()
 
     def welcome(self, node: str) -> None:
         """Tell a node at once what has come of it."""
@@ -152,8 +156,9 @@ class Receiver:
         source = self._sources.get(node)
         return 0 if source is None else source.received
 
-    def reconnected(self) -> None:
-        """Tell all senders, which would otherwise find out only by their next probe that frames to us were lost."""
+    def reconnected(self, others: Iterable[Address]) -> None:
+        """Tell all senders and these others, which would otherwise find out only by their next probe that frames to us were lost."""
+        self._to_greet = [address for address in others if address.node not in self._sources]
         for node, source in self._sources.items():
             if self.knows(node):
                 source.reconnected = True
@@ -328,6 +333,9 @@ class Receiver:
 
     def acknowledge(self) -> None:
         """Send an Ack to every peer that is due one."""
+        while self._to_greet:
+            topic, plane = self._way(self._to_greet.pop())
+            self.outputs.append(PublishFrame(topic, frames.encode(Ack(self._incarnation, 0, 0, 0, 0, reconnected=True), self.limits.sealed), plane))
         if self.acks.marked:
             self.outputs += self.acks.take(self.limits, len(self._underway.sources))
 
@@ -349,6 +357,15 @@ class Receiver:
                         source.drop(name, seq)
                     else:
                         self._sweep_at = now + self.limits.idle_s / 8
+        self._bound_leftovers()
+
+    def _bound_leftovers(self) -> None:
+        """Nodes that never return must not fill the memory. Large blobs are limited by `_no_room` instead."""
+        room = LEFTOVER_BYTES
+        for source in reversed(self._sources.values()):
+            room -= source.leftovers.small_bytes
+            if room < 0:
+                source.leftovers.clear()
 
     def digests(self) -> set[str]:
         """Blobs received for letters that are not complete yet."""

@@ -138,11 +138,13 @@ class Sender:
 
     def on_ack(self, now: float, node: str, ack: Ack) -> None:
         """WireError for an Ack to another incarnation, or one that contradicts the outbox."""
-        if ack.of != self._incarnation:
+        greets = ack.of == 0 and ack.reconnected
+        if ack.of != self._incarnation and not greets:
             raise WireError(f"{node} answers our incarnation {ack.of}, this is {self._incarnation}", "dead_incarnation")
         line = self.hear(node, ack.incarnation)
         if line is not None:
-            answers.apply(self.outbox, now, line, ack)
+            if not greets:
+                answers.apply(self.outbox, now, line, ack)
             line.memory.has_returned |= ack.reconnected
             if ack.reconnected and self._online:
                 self._ask_at_once(now, line)
@@ -283,6 +285,7 @@ class Sender:
 
     def _offered(self, now: float, sending: Sending) -> None:
         sending.refused_view, sending.offered_view, sending.offered_serial = None, self.outbox.view, sending.line.serial
+        sending.offers += 1
         sending.wait = max(sending.wait, self.outbox.limits.stall_s)
         self.outbox.arm(sending.line, sending, now + sending.wait)
         for flow in sending.flows:

@@ -6,10 +6,11 @@ import pytest
 from fog_common import buffers
 from fog_common.program.spill import SpillFolder
 from fog_common.transfer import frames
+from fog_common.transfer import receiver as receiver_module
 from fog_common.transfer.endpoint import Endpoint, Transfer, TransferLimits
 from fog_common.transfer.sizing import MIN_FRAME_BYTES, LinkRates
 from support.endpoints import SMALL, chunk_of, group, noise, only, pair
-from support.letternet import JOB, Net, content
+from support.letternet import JOB, Net, content, new_key
 
 BLOB = noise(200_000)
 MODEL = noise(3_000_000, 1)
@@ -241,6 +242,70 @@ def test_a_peer_that_has_returned_is_asked_even_for_a_blob_that_it_was_never_sen
     send(net, ada, bob, ada.add(BLOB))
     net.run()
     assert (ada.acked, tap.sizes) == ([(1, "bob")], [])
+
+
+def test_one_thin_member_costs_the_others_no_chunks_of_their_own():
+    net = Net()
+    ada, members = group(net, 10, TransferLimits(window_chunks=4))
+    members[0].endpoint.set_link(LinkRates(down=THIN))
+    net.lose = lambda frame, receiver: receiver == "n0" and net.now > 0 and len(frame.payload) > 20 * THIN
+    ada.endpoint.cast(net.now, "hall", "trainer", [member.address for member in members], content("s", "trainer", b"", ada.add(MODEL)), 1)
+    net.run()
+    assert len(ada.acked) == 10
+    assert net.payload_bytes["d2d"] < 1.5 * len(MODEL)
+
+
+def test_a_first_message_does_not_wait_for_a_probe_once_its_receiver_is_back():
+    net = Net(key=new_key())
+    ada, bob = pair(net, SMALL)
+    net.cut("bob", back_at=100.0)
+    send(net, ada, bob, ada.add(BLOB))
+    net.run(100.0)
+    bob.endpoint.connected(net.now, [ada.address])
+    assert bob.endpoint.arrivals() == []  # frames leave only by `take`, which seals them
+    net.run(101.0)
+    assert only(bob) == BLOB
+
+
+def test_probes_do_not_lock_onto_the_outages_of_a_regular_link():
+    net = Net()
+    ada, bob = pair(net, SMALL)
+    net.lose = lambda frame, receiver: not 10 <= net.now % 30 < 13
+    send(net, ada, bob, ada.add(BLOB))
+    net.run(1200.0)
+    assert only(bob) == BLOB
+
+
+def test_a_message_that_is_sent_anew_behind_its_own_chunks_repeats_none():
+    net = Net(delay_s=1.0)
+    ada, bob = pair(net, SMALL)
+    tap, blob = Tap(net), ada.add(BLOB)
+    ada.endpoint.send(net.now, net.site("eve", limits=SMALL).address, content("s", "t", b"", blob), "keeps the blob's number")
+    send(net, ada, bob, blob)
+    net.at(2.5, lambda: (ada.endpoint.cancel(1), send(net, ada, bob, blob, key=2), net.pump(ada)))
+    net.at(0.5, lambda: (ada.endpoint.connected(net.now), net.pump(ada)))  # its answer is on the way at the cancel
+    net.run()
+    assert sum(tap.sizes) == len(BLOB)
+
+
+def test_a_long_frame_that_a_broker_drops_shows_as_a_transfer_without_progress():
+    net = Net()
+    ada, bob = pair(net)
+    net.lose = lambda frame, receiver: len(frame.payload) > 16_000
+    send(net, ada, bob, ada.add(BLOB[:40_000]))
+    net.run(60.0)
+    assert ada.endpoint.transfers() == [Transfer("bob", True, 0, 40_000)]
+
+
+def test_nodes_that_never_return_hold_only_so_much_memory(monkeypatch):
+    monkeypatch.setattr(receiver_module, "LEFTOVER_BYTES", 2 * len(BLOB))
+    net = Net()
+    bob, senders = group(net, 5, SMALL)
+    net.lose = lambda frame, receiver: net.now > 0.05
+    for seed, sender in enumerate(senders):
+        send(net, sender, bob, sender.add(noise(len(BLOB), seed)))
+    net.run(2 * SMALL.idle_s)
+    assert sum(source.leftovers.small_bytes for source in bob.endpoint._receiver._sources.values()) == 2 * len(BLOB)
 
 
 def test_small_blobs_leave_the_offers_frame_when_that_never_gets_through():
