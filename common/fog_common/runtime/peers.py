@@ -30,7 +30,7 @@ class Peer(Struct, frozen=True, gc=False):
     layer: Whole = 0
     """Layer of an inner task of the tree, counted from the data: 1 aggregates tasks with data; 0 for all other tasks."""
     link: NodeLink = NodeLink()
-    """Link of its node, measured when this instance went live. Tasks with data can count on it only in a job whose rows move."""
+    """Link of its node, measured when this instance went live. Tasks with data can count on it only if it is slow, or in a job whose rows move."""
     examples: Whole = 0
     """Training rows of its slot, as its node told before the job began; 0: unknown."""
     model: Word | UnsetType = UNSET

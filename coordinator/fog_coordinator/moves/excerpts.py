@@ -18,6 +18,7 @@ from fog_coordinator.moves.contacts import PUBLIC, WHOLE, Contacts, TaskGroup
 
 NO_LINK: Final = NodeLink()
 WITHOUT_TASK: Final = frozenset({PUBLIC})
+SLOW_BYTES_S: Final = 1e6
 
 
 class Excerpt:
@@ -98,7 +99,7 @@ class Excerpts:
         others = sorted({*buddies.values(), *whole.fetch.values(), *whole.ingress} - nodes.keys())
         return replace(
             whole,
-            tasks=tuple(rows if links else (replace(peer, link=NO_LINK) for peer in rows)),
+            tasks=tuple(rows if links else (peer if _has_slow_link(peer) else replace(peer, link=NO_LINK) for peer in rows)),
             buddies=buddies,
             places={node: self._places[node] for node in others if node in self._places},
             partial=groups != WHOLE,
@@ -112,3 +113,8 @@ class Excerpts:
         whole = self.whole
         buddies, sources = ({task: (node, self._places.get(node)) for task, node in nodes.items()} for nodes in (whole.buddies, whole.fetch))
         return {(peer, buddies.get(peer.task), sources.get(peer.task)) for peer in whole.tasks}
+
+
+def _has_slow_link(peer: Peer) -> bool:
+    """Such a link stays in every table, because other tasks give its node more time."""
+    return (peer.link.bandwidth_bytes_s or SLOW_BYTES_S) < SLOW_BYTES_S

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import zlib
 from collections.abc import Iterable
-from typing import Literal
+from typing import Final, Literal
 
 from msgspec import UNSET, UnsetType, field
 
@@ -41,6 +41,8 @@ from fog_learning.protocols.rounds.train_metrics import measure_loss, train_metr
 from fog_learning.protocols.tree.graphs import Graph, in_contact, make_graph, metropolis, over_sites, without
 from fog_learning.protocols.tree.mixing import Epoch, Mixing, Share
 
+TRANSFER_SLACK: Final = 8.0
+"""A model may take so many times as long as its link's rate allows, because a slow link is often down as well."""
 _OPS = {
     "init": "creating the initial weights",
     "trained": "training",
@@ -118,7 +120,9 @@ class GossipPeer(Alarm, kw_only=True):
     in_range: dict[str, list[InRange]] | UnsetType = UNSET
     """Peer -> its words for this exchange and the next."""
     size_bytes: int | UnsetType = UNSET
-    """Of the model, if the peers move."""
+    """Of the model."""
+    training: bool = False
+    """The training `begun` still runs, and serves the round after `done`. It outlasts meetings, which may come more often than it could end."""
 
     def react(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -127,6 +131,7 @@ class GossipPeer(Alarm, kw_only=True):
                 self.crew, self.since = crew_of(self.peers.values()), now
                 return [Run("init" if self.mixing.copies is None else "first_reference", {}, ("init",), {"layers": "", "slot": self.slot})]
             case Rewound(_, roster):
+                self.training = False
                 self._know(roster)
                 return self._meet(now)
             case Joined(peer) if peer.role == "peer":
@@ -165,17 +170,18 @@ class GossipPeer(Alarm, kw_only=True):
             case Ran(("init",), refs, numbers):
                 self.weights, self.examples = refs.get("reference") or refs["weights"], int(numbers["examples"])
                 self.first = int(numbers.get("digest", 0))
-                self.size_bytes = int(numbers.get("bytes", 0)) if self.nearby else UNSET
+                self.size_bytes = int(numbers.get("bytes", 0))
                 told, self.asked = [self._tell(sender, number) for number, sender in self.asked.items()], {}
                 self.meeting = max(1, self.meeting)
                 return [*told, *self._announce(now)]
-            case Ran(("trained", begun), refs, numbers) if begun == self.begun and self.phase == "training":
+            case Ran(("trained", begun), refs, numbers) if begun == self.begun and self.training:
+                self.training = False
                 self.input, self.examples, self.loss = refs["weights"], int(numbers["examples"]), numbers.get("loss")
                 self.metrics = train_metrics(numbers) or UNSET
                 if self.state:
                     self.state.trained(refs)
                     self.state.commit()
-                return self._mix(now)
+                return self._mix(now) if self.phase == "training" else []
             case Ran(("settled", *epoch), refs) if tuple(epoch) == self.mixing.epoch and self.phase == "settling":
                 return self._settled(refs["weights"], now)
             case Ran(("tracked", *epoch), refs) if tuple(epoch) == self.mixing.epoch and self.phase == "settling":
@@ -186,6 +192,7 @@ class GossipPeer(Alarm, kw_only=True):
             case Ran():
                 return self._mixed(self.mixing.ran(event), now)
             case Failed((what, *_), why):
+                self.training = False
                 return [Send(self.observer, Halted(f"{_OPS.get(str(what), str(what))} failed in round {self.done + 1}: {why}"), latest=True)]
         return []
 
@@ -229,7 +236,6 @@ class GossipPeer(Alarm, kw_only=True):
             self.crew, self.gift, self.correction = crew, None, None
         self.here, self.meeting = {}, meeting or self.meeting + 1
         self.mixing, self.since, self.stuck_at = Mixing(clip=self.mixing.clip, copies=self.mixing.copies and self.mixing.copies.anew()), now, None
-        self.begun += 1
         return [] if self.weights is None else self._announce(now)
 
     def _announce(self, now: float) -> list[Command]:
@@ -261,7 +267,7 @@ class GossipPeer(Alarm, kw_only=True):
         if self.done + 1 < target:  # the other peers are ahead: the trained, unmixed weights become this peer's model
             first, self.done = self.done + 1, target - 1
             trained = None if self.plan.tracking else self.input  # with tracking it holds z_i, too, and the step is lost
-            self.weights, self.input = trained or self.weights, None
+            self.weights, self.input, self.training = trained or self.weights, None, False
             self.skipped = self.done - first + (0 if trained else self.skipped + 1)
             commands += self._report(Report(self.done, 0, Slots(), {}, first=first))
         givers = [name for name in self.peers if self.here[name].next == target and not self.here[name].new]
@@ -289,18 +295,24 @@ class GossipPeer(Alarm, kw_only=True):
             return self._meet(now) if self._dead() != before else []
         return []
 
+    @property
+    def _stall_s(self) -> float:
+        """Silence after which a link may be dead. A peer on a slow link holds up its neighbours, and they hold up theirs."""
+        slowest_bytes_s = min((peer.link.bandwidth_bytes_s or math.inf for peer in self.peers.values()), default=math.inf)
+        return max(self.plan.consensus.stall_s, TRANSFER_SLACK * len(self.mixing.links) * (self.size_bytes or 0) / slowest_bytes_s)
+
     def _woke(self, now: float) -> list[Command]:
         """Ask all peers for silent neighbours, again after every `stall_s`."""
         if self.stuck_at is None or now < self.stuck_at:
             return []
         missing = self.mixing.missing()
-        self.stuck_at = now + self.plan.consensus.stall_s if missing else None
+        self.stuck_at = now + self._stall_s if missing else None
         return [Cast("peer", Silent(self.crew, self.done + 1, self.mixing.turn, missing), latest=True)] if missing else []
 
     def _missed(self, sender: str, silent: Silent, now: float) -> list[Command]:
         """`sender` lacks our share of a turn. If we sent it, and have waited for `stall_s` since, the link between us is dead."""
         given = (self.done + 1, self.mixing.turn, self.mixing.phase == "waiting") > (silent.round, silent.turn, False)
-        if not given or self.phase not in ("mixing", "done") or now - self.waits_since < self.plan.consensus.stall_s:
+        if not given or self.phase not in ("mixing", "done") or now - self.waits_since < self._stall_s:
             return []
         ends = sorted([instance_of(self.peers[self.me]), instance_of(self.peers[sender])])
         return [Measure("broken_links", 1), *self._learn([(ends[0], ends[1])], now)]
@@ -310,13 +322,15 @@ class GossipPeer(Alarm, kw_only=True):
     def _train(self, now: float) -> list[Command]:
         if self.gift is not None:
             self.weights, self.new, self.gift, self.input = self.gift.weights, False, None, None
-            self.skipped = self.done
+            self.skipped, self.training = self.done, False
         if self.done >= self.rounds:
             self.phase, self.waits_since = "done", now
             return []
         assert self.weights is not None
         self.phase = "training"
-        self.begun += 1
+        if self.training:
+            return []
+        self.begun, self.training = self.begun + 1, True
         numbers: dict[str, float | int | str] = {
             "round": self.done + 1,
             "slot": self.slot,
@@ -384,7 +398,7 @@ class GossipPeer(Alarm, kw_only=True):
         if self.phase != "mixing" or self.mixing.phase != "waiting":
             self.stuck_at = None
         elif self.stuck_at is None or self.waited != at:
-            self.waited, self.waits_since, self.stuck_at = at, now, now + self.plan.consensus.stall_s
+            self.waited, self.waits_since, self.stuck_at = at, now, now + self._stall_s
         if self.mixing.phase != "settled" or self.phase != "mixing" or self.mixing.value is None:
             return commands
         self.phase = "settling"

@@ -59,7 +59,8 @@ class Consensus(Struct, frozen=True, forbid_unknown_fields=True):
     """The number of values that each member sends so that an upper bound on the consensus error can be estimated. If this is at least the size of the
     model, the error is exact."""
     stall_s: Positive = 30.0
-    """After this many seconds of silence from a neighbour, the link to it is reported and dropped, and the consensus restarts."""
+    """After this many seconds of silence from a neighbour, the link to it is reported and dropped, and the consensus restarts. `gossip` waits longer
+    if a peer's link is too slow to carry its models in that time."""
     tolerance: Positive | UnsetType = UNSET
     """With `turns: auto`, the error that a cluster may pass on, as a fraction of the length of its mean update. If it is left out, it is 0.4."""
 
