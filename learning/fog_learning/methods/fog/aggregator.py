@@ -166,7 +166,7 @@ class Aggregator(Alarm, kw_only=True):
             case Joined(peer) if peer.parent == self.me:
                 return self._after(self.head.joined(peer, now), now)
             case Left(peer, False) if peer.parent == self.me:  # in order: Joined comes with its new instance
-                return self._after(self.head.left(peer.task, now), now)
+                return self._after(self.head.on_left(peer, now), now)
             case Delivered(sender, Lacking() | Unserved() | Ready() | Contribution() | NoContribution() | Settled() | Stuck() as said):
                 return self._after(self.head.hear(sender, said, now), now)
             case Delivered(_, Lagging()):

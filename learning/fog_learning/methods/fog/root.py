@@ -170,7 +170,7 @@ class Root(Alarm, kw_only=True):
                 joined = self.head.joined(peer, now)
                 return self._open(now) if self.phase == "idle" else self._after(joined, now)
             case Left(peer, False) if self._is_mine(peer):
-                return self._after(self.head.left(peer.task, now), now)
+                return self._after(self.head.on_left(peer, now), now)
             case Joined():  # the round may need a substitute
                 return self._after([], now)
             case Delivered(sender, Lacking() | Unserved() | Ready() | Contribution() | NoContribution() | Settled() | Stuck() as said):

@@ -8,13 +8,14 @@ from typing import Final
 from msgspec import UNSET, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Command, Event, Numbers, Ref, RoundRecord
+from fog_common.runtime.machine import Command, Event, Numbers, Peer, Ref, RoundRecord
 from fog_learning.compression.error_feedback import SentUpdate
 from fog_learning.core.evaluation_sums import credible
 from fog_learning.protocols.offload.movement.costs import FLOW, flows_of, largest
 from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
 from fog_learning.protocols.offload.movement.messages import Portions
 from fog_learning.protocols.offload.movement.row_queue import RowQueue
+from fog_learning.protocols.rounds.resting import Resting
 from fog_learning.protocols.star.messages import CodedCall, CodedUpdate, RoundCall, Update
 from fog_learning.protocols.star.server import Counted, Server
 from fog_learning.protocols.star.trainer import Called, Trainer
@@ -32,9 +33,13 @@ class OffloadingServer(Server, kw_only=True):
         if self.trainers.lose(slot):
             self.given_up.give_up(slot, self.round)
 
+    def _goes_on(self, peer: Peer) -> bool:
+        """Only a new call tells the trainer that it was given up."""
+        return False
+
     def _open(self, now: float) -> list[Command]:
         if self.round + 1 >= self.ledger.rounds:  # the last round calls all, so that no row is left waiting for its node's turn
-            self.trainers.sampler = None
+            self.trainers.sampler, self.trainers.resting = None, Resting()
         return super()._open(now)
 
     def _call(self) -> RoundCall:

@@ -78,6 +78,10 @@ class Closing(Struct):
         """Whether a quorum below 1 has answered, so that the adaptive deadline counts."""
         return self.stragglers.quorum < 1.0 and have >= needed(self.stragglers.quorum, live)
 
+    def required(self, live: int) -> int:
+        """Updates without which a round would go on waiting for a slow task."""
+        return needed(self.stragglers.quorum, live) if self.stragglers.quorum < 1.0 and self.stragglers.deadline_s is None else 1
+
     def ends_at(self) -> float | None:
         """The fixed deadline, while it has not passed."""
         return None if self.ended else ends_at(self.stragglers, self.opened_at)

@@ -28,6 +28,7 @@ counts with its examples n, if it was made from that round's own weights (`branc
 was called by a lost server, and waits for that round. An update of an older round counts with `late: accept`, if it is at most
 `late_rounds` rounds late: with n (1 + s)^-staleness in the open or the next round, s rounds later; it never helps the quorum.
 All other updates are dropped and measured. With `participation` only the chosen trainers are called, and only their updates count.
+A trainer whose updates never count is left out of the rounds (fog_learning.protocols.rounds.resting).
 With `participation.grants` the link has the last word on who is called, and may garble updates (fog_learning.protocols.rounds.granting). A round whose
 updates are all garbled, or in which no node may send, closes with the weights that it began with.
 With `adaptation` the call after the last round makes each trainer run `evaluate_adapted` (fog_learning.training.adaptation) once for each number of steps.

@@ -85,6 +85,10 @@ class SecureServer(Server, kw_only=True):
         self._not_ready(slot)
         super()._give_up(slot)
 
+    def _goes_on(self, peer: Peer) -> bool:
+        """It may have reported that it is ready while it did not count as live."""
+        return False
+
     def _not_ready(self, slot: int) -> None:
         """An update stays on its node, so it is gone with the trainer's instance."""
         if self.phase == "open" and self.heard[self.round].pop(slot, False):

@@ -50,6 +50,7 @@ from fog_learning.protocols.rounds.adapting import adapted_numbers
 from fog_learning.protocols.rounds.closing import Closing, stale_weight
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
 from fog_learning.protocols.rounds.local_steps import StepChooser, pace_numbers
+from fog_learning.protocols.rounds.resting import Instance
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.rounds.train_metrics import mean_metrics, measure_loss
 from fog_learning.protocols.rounds.valuation import Valuation
@@ -103,6 +104,8 @@ class Tally(Struct, omit_defaults=True):
     """Rounds by which the oldest of them is late."""
     stamps: dict[tuple[int, int], Stamp] = field(default_factory=dict)
     """(slot, round) -> stamp, of the updates that were taken."""
+    interrupted: dict[str, Instance] = field(default_factory=dict)
+    """Trainers that left with the round's call. The runtime completes that call if the same instance returns."""
 
     @property
     def first_trouble(self) -> str:
@@ -162,6 +165,11 @@ class Server(Machine):
         return self.closing.stragglers
 
     @property
+    def _late_rounds(self) -> int:
+        """Rounds by which an update that counts may be late."""
+        return self.stragglers.late_rounds if self.stragglers.late == "accept" else 0
+
+    @property
     def model(self) -> Ref:
         """The weights that are evaluated, and are the result. Trainers can evaluate only what they have received."""
         assert self.weights is not None
@@ -184,21 +192,27 @@ class Server(Machine):
                 self.since = now
                 return [self.channel.first(("init",), ",".join(self.plan.layers))]
             case Rewound(label, roster):  # the commands behind the Save were performed again, including the Cast
-                before = set(self.trainers.live)
+                before, self.tally.interrupted = set(self.trainers.live), {}
                 self._meet(roster)
                 restoring = self._restore(label)
                 calls = [call for task in self.trainers.live if task not in before for call in self._recall(task)]
                 return [*restoring, *calls, *(self._open(now) if self.phase == "idle" else self._close_if_ready(now))]
             case Joined(peer) if peer.role == "trainer":
+                self.trainers.resting.joined(peer)
                 if not self._admit(peer):
                     return []
                 if self.phase == "idle":
                     return self._open(now)
                 if self.phase == "open" and peer.task in self.trainers.called and peer.slot not in self.heard[self.round]:
-                    self.tally.troubled.pop(peer.slot, None)
+                    if self.tally.troubled.pop(peer.slot, None) is None and self._goes_on(peer):
+                        return []
                     return [Send(peer.task, self.trainers.call_for(peer.slot, self._call()), latest=True)]
                 return [] if peer.task in self.trainers.called else self._close_if_ready(now)  # the round may need a substitute
             case Left(peer, False) if peer.role == "trainer":  # in order: Joined comes with its new instance
+                if self.phase == "open" and peer.task in self.trainers.called and not self._answered(peer.slot):
+                    self.trainers.resting.miss(peer.task, now, self._late_rounds)
+                    self.tally.interrupted[peer.task] = (peer.since, peer.incarnation)
+                self.trainers.resting.left(peer)
                 self._give_up(peer.slot)
                 return self._close_if_ready(now)
             case Delivered(sender, Update() | NoUpdate() as said) if not self._owns(sender, said.slots):
@@ -265,7 +279,7 @@ class Server(Machine):
             return Waiting(
                 "updates that fit the model", 0, 1, tuple(self.trainers.owners[slot] for slot in self.tally.refused), self.closing.opened_at
             )
-        until = self.closing.until(have, len(self.trainers.called))
+        until = self.closing.until(have, len(self.trainers.called) + len(self.trainers.left_out))
         return Waiting("updates", have, have + len(who), who, self.closing.opened_at, until)
 
     def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
@@ -296,8 +310,16 @@ class Server(Machine):
         return [*self._rebuild(), *([self._evaluation(label)] if evaluates else [])]
 
     def note(self) -> str:
-        parts = (self.strikes.note(), self.channel.note(self.trainers.live.values()), few(self.rules, self.few), self.remote and self.remote.note)
+        live = self.trainers.live
+        resting = self.trainers.resting.note(live, self.strikes.nodes, self.stragglers, self._may_accept_late)
+        parts = (self.strikes.note(), self.channel.note(live.values()), few(self.rules, self.few), self.remote and self.remote.note, resting)
         return "; ".join(part for part in parts if part)
+
+    @property
+    def _may_accept_late(self) -> bool:
+        """Whether the job's checks would allow `late: accept`."""
+        fits_codec = self.compressed is None or self.compressed.up.codec not in ("tcs", "sign")
+        return type(self) is Server and self.rules.streams and not self.pace and fits_codec
 
     def progress(self) -> int:
         return self.ledger.shown
@@ -316,6 +338,10 @@ class Server(Machine):
 
     def _give_up(self, slot: int) -> None:
         self.trainers.lose(slot)
+
+    def _goes_on(self, peer: Peer) -> bool:
+        """Whether a trainer that has returned still works on its call. A second call would send the model again."""
+        return self.tally.interrupted.pop(peer.task, None) == (peer.since, peer.incarnation)
 
     def _admit(self, peer: Peer) -> bool:
         """Let a trainer take part, unless its node is out of the job."""
@@ -339,6 +365,7 @@ class Server(Machine):
         self.heard[self.round] = {}
         kept = self.stragglers.late_rounds if self.stragglers.late == "accept" else 1
         self.heard = {number: slots for number, slots in self.heard.items() if number >= self.round - kept}
+        self.trainers.resting.open(self.round, now)
         calls = self.trainers.open(self._call(), self.round - kept)
         self.closing.open(now, len(self.trainers.live), len(self.trainers.called))
         return [*calls, *self._alarm()]
@@ -360,6 +387,11 @@ class Server(Machine):
         return len(slots) == 1 and self.trainers.owners.get(slots.members[0]) == sender and not self.strikes.is_out(sender)
 
     def _hear(self, update: Update, now: float) -> list[Command]:
+        task, is_late = self.trainers.owners[update.slots.members[0]], update.round < self.round or self.phase != "open"
+        was_expected = is_late and self.trainers.resting.arrived_late(task, update.round, now)
+        return [*self._take(update, now), *(self._close_if_ready(now) if was_expected else ())]
+
+    def _take(self, update: Update, now: float) -> list[Command]:
         number = update.round
         self.channel.hear(update.slots.members[0], _stamp_of(update))
         if number > self.round:
@@ -484,13 +516,22 @@ class Server(Machine):
         have, live = len(self.heard[self.round]), len(self.trainers.called)
         complete = have + len(self.tally.troubled) >= live and all(self._answered(slot) for slot in self.trainers.called.values())
         stuck = complete and not have and any(slot not in self.tally.refused for slot in self.trainers.called.values())
-        if self.closing.offer(now, have, live, complete) != "open" or (complete and self.trainers.in_vain(stuck)):
+        members = live + len(self.trainers.left_out)  # a rest does not lower the quorum
+        if complete and 0 < have < self.closing.required(members) and (calls := self.trainers.wake(self._call())):
+            return [*calls, *self._alarm()]
+        waits_for_none = complete and not self._expects_late(have, members)
+        if self.closing.offer(now, have, members, waits_for_none) != "open" or (complete and self.trainers.in_vain(stuck)):
             return self.tally.batches.flush() if self.tally.batches.busy else self._close(now)
         if complete and not have and (calls := self.trainers.widen(self._call())):
             return [*calls, *self._alarm()]
         if stuck:
             return self.ledger.fail(f"no trainer can continue in round {self.round}: {self.tally.first_trouble}")
         return self._alarm()
+
+    def _expects_late(self, have: int, members: int) -> bool:
+        """Whether the round waits until its deadline for an update of an earlier one, which quicker rounds would make too old."""
+        has_deadline = self.stragglers.deadline_s is not None or self.closing.enough(have, members)
+        return has_deadline and self.trainers.resting.expects(self.trainers.live, self.round + 1 - self._late_rounds)
 
     def _close(self, now: float) -> list[Command]:
         self.closing.close()
@@ -550,6 +591,7 @@ class Server(Machine):
             self.late = []
         self.tally.sum, good = None, self._good()
         self.trainers.note(answer.slots.members[0] for answer in good)
+        self._record_attendance({answer.slots.members[0] for answer in good}, now)
         for answer in good:
             answer.weights = None
         parts = [*self.tally.mixed, *((self.round, answer.slots.members, self.branch) for answer in good)]
@@ -581,6 +623,17 @@ class Server(Machine):
             self.phase = "rating"
         commands = saved if last else [*saved, *self._open(now)]  # the evaluation overlaps the next round
         return [self._evaluation(number), *commands] if self._evaluates_before_saving else [*commands, self._evaluation(number)]
+
+    def _record_attendance(self, counted: set[int], now: float) -> None:
+        """counted: the slots whose updates of the closing round are in its model."""
+        resting = self.trainers.resting
+        for task, slot in self.trainers.called.items():
+            if slot not in counted and slot not in self.tally.troubled:
+                resting.miss(task, now, self._late_rounds)
+        for slot in counted:
+            resting.forget(self.trainers.owners[slot])
+        for _, (slot,), _ in self.tally.mixed:
+            resting.counted_late(self.trainers.owners[slot])
 
     def _recorded(self, record: RoundRecord) -> RoundRecord:
         """The record of the round that closes, to which a method may add."""

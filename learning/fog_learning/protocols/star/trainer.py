@@ -45,6 +45,7 @@ from fog_learning.protocols.offload.sharing.sharer import SampleSharer
 from fog_learning.protocols.rounds.adapting import adapted_name, adapting
 from fog_learning.protocols.rounds.first_weights import gives_first_weights
 from fog_learning.protocols.rounds.local_steps import asked_steps, timed
+from fog_learning.protocols.rounds.resting import queue_length
 from fog_learning.protocols.rounds.sampling import gained, reported
 from fog_learning.protocols.rounds.train_metrics import measure_loss
 from fog_learning.protocols.star.messages import Behind, Branch, CatchUp, CodedCall, CodedUpdate, NoUpdate, RoundCall, Update, branch_at
@@ -129,6 +130,8 @@ class Trainer(Machine):
     """The state with which the running round began."""
     undo: list[OwnRound] | UnsetType = UNSET
     """The newest trainings, up to that of round `at`."""
+    answered: int = 0
+    """The round of the last update that was sent."""
 
     @property
     def channel(self) -> ClientChannel:
@@ -281,8 +284,16 @@ class Trainer(Machine):
         if self.late == "drop" and after and (self.newest, self.branch) != (number, branch):
             return [Measure("updates", 1, "late"), *after]  # the round is closed or called anew, so the update would not count
         keep = number + self.late_rounds if self.late == "accept" else number
-        send = Send(sender, update, latest=True, once=True) if self._repeatable and call.model == CONSUMED else Send(sender, update, keep=keep)
+        if self._repeatable and call.model == CONSUMED:
+            send = Send(sender, update, latest=True, once=True)
+        else:
+            send = Send(sender, update, keep=keep, newest=self._queue_length(number))
         return [*(() if self._repeatable else (Save(self._label(number)),)), send, *told, *measure_loss(numbers), *after]
+
+    def _queue_length(self, number: int) -> int:
+        """Record that the update of this round leaves, and return its `Send.newest`."""
+        before, self.answered = self.answered, number
+        return queue_length(before, number, self.late_rounds if self.late == "accept" else 0)
 
     def _completed(self, update: Update) -> tuple[Update, list[Command]]:
         """The update with what a method adds to it, and the messages that follow it."""
@@ -382,7 +393,7 @@ class Trainer(Machine):
         """The residual is durable before its update leaves. An update that can count no more only returns to the residual."""
         assert self.doing is not None
         sent.rating, late = self.scores, sent.verdict == "returned" and self.next is not None
-        told = Measure("updates", 1, "late") if late else Send(self.doing.sender, self._message(sent))
+        told = Measure("updates", 1, "late") if late else Send(self.doing.sender, self._message(sent), newest=self._queue_length(sent.round))
         after = self._go_on(now)
         return [Save(self._label(sent.round)), told, *measure_loss(sent.numbers), *after]
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import Cast, Command, Numbers, Peer, Send
 from fog_common.runtime.slots import Slots
 from fog_learning.protocols.rounds.granting import Granting
+from fog_learning.protocols.rounds.resting import Resting
 from fog_learning.protocols.rounds.sampling import ClientSampler, Showing
 from fog_learning.protocols.star.messages import RoundCall, Update
 
@@ -34,12 +35,13 @@ class Trainers(Struct):
     chosen: dict[int, bytes] = field(default_factory=dict)
     """round -> Slots.bits of its chosen slots, while its updates may come. A round of all trainers has no entry."""
     sample: dict[str, int] | None = None
-    """The part of `live` that the open round has chosen; None: all."""
+    """The part of `live` that the open round has chosen, and that does not rest; None: all."""
     showings: dict[int, Showing] | UnsetType = UNSET
     """Of the open round, if the sampler's rule listens."""
     granting: Granting | UnsetType = UNSET
     """With `participation.grants`; `chosen` has only the slots that the link has granted then."""
     newcomers: Newcomers | UnsetType = UNSET
+    resting: Resting = field(default_factory=Resting)
 
     def holds_out(self, slot: int) -> bool:
         """Whether the slot must wait for the end of the training."""
@@ -55,6 +57,13 @@ class Trainers(Struct):
         """Live trainers that take part in the open round: task -> slot."""
         return self.live if self.sample is None else self.sample
 
+    @property
+    def left_out(self) -> list[str]:
+        """Live trainers that would take part in the open round if they did not rest."""
+        if self.sample is None:
+            return []
+        return [task for task in self.resting.left_out(self.live) if self.is_chosen(self.live[task], self.resting.round)]
+
     def admit(self, peer: Peer, number: int) -> None:
         """A trainer is live in the open round `number`."""
         if self.newcomers is not UNSET and self.holds_out(peer.slot):
@@ -63,7 +72,9 @@ class Trainers(Struct):
         self.live[peer.task] = peer.slot
         if self.sampler is not None:
             self.sampler.meet([peer])
-        if self.sample is not None and self.is_chosen(peer.slot, number):
+        if self.sample is None and not self.resting.select([peer.task]):
+            self.sample = {task: slot for task, slot in self.live.items() if task != peer.task}
+        elif self.sample is not None and self.is_chosen(peer.slot, number) and self.resting.select([peer.task]):
             self.sample[peer.task] = peer.slot
 
     def lose(self, slot: int) -> bool:
@@ -83,18 +94,23 @@ class Trainers(Struct):
     def open(self, call: RoundCall, oldest: int) -> list[Command]:
         """Call the trainers of a round; all of them if it only rates the result. oldest: the first round whose updates may still come.
 
-        A cast reaches every node, so each chosen trainer gets a message of its own.
+        A cast reaches every node, so each trainer gets a message of its own if some are not chosen, or rest.
         """
         self.chosen = {number: bits for number, bits in self.chosen.items() if number >= oldest}
         if self.newcomers is not UNSET and not call.train:
             self.live, self.newcomers = self.live | self.newcomers.waiting, Newcomers(self.newcomers.count, called=True)
-        if self.sampler is None or not call.train:
+        if not call.train:
+            self.resting.wake(self.live)
+        if not call.train or (self.sampler is None and not self.resting.among(self.live)):
             self.sample = None
             return [Cast("trainer", call, latest=True)]
+        if self.sampler is None:
+            self.sample = {}
+            return self._call(None, call) or self.wake(call)
         self.sample, self.showings = {}, {} if self.sampler.rules.rule.listens else UNSET
         self.sampler.open(call.number)
         if not self.sampler.rules.grants:
-            return self._call(self.sampler.chosen, call)
+            return self._call(self.sampler.chosen, call) or self.widen(call)
         self.granting, self.chosen[call.number] = self.granting or Granting(), b""
         self.granting.open(oldest)
         return [self.granting.ask(call.number, self.sampler.chosen or Slots())]
@@ -117,11 +133,21 @@ class Trainers(Struct):
 
     def widen(self, call: RoundCall) -> list[Command]:
         """Call more trainers to the open round; [] if there are none."""
+        return self._choose_more(call) or self.wake(call)
+
+    def wake(self, call: RoundCall) -> list[Command]:
+        """Call the resting trainers to the open round; [] if there are none."""
+        woken = {task: self.live[task] for task in self.resting.wake(self.left_out)}
+        if self.sample is not None:
+            self.sample |= woken
+        return [Send(task, self.call_for(slot, call), latest=True) for task, slot in woken.items()]
+
+    def _choose_more(self, call: RoundCall) -> list[Command]:
         if self.sampler is None or self.sample is None:
             return []
         if self.granting is UNSET:
             return self._call(self.sampler.chosen, call) if self.sampler.widen() else []
-        if self.granting.denied or not (others := self._uncalled()):
+        if self.granting.denied or self.left_out or not (others := self._uncalled()):
             return []
         self.sampler.gains = {}
         return [self.granting.ask(call.number, others)]
@@ -153,9 +179,9 @@ class Trainers(Struct):
         """Take over the sampler's choice, and call the trainers that are new in it."""
         before = self.called
         if chosen is None:
-            self.sample = None
-            del self.chosen[call.number]
+            self.chosen.pop(call.number, None)
         else:
             self.chosen[call.number] = chosen.bits()
-            self.sample = {task: slot for task, slot in self.live.items() if self.is_chosen(slot, call.number)}
+        tasks = self.resting.select(task for task, slot in self.live.items() if self.is_chosen(slot, call.number))
+        self.sample = None if chosen is None and not self.resting.among(self.live) else {task: self.live[task] for task in tasks}
         return [Send(task, self.call_for(slot, call), latest=True) for task, slot in self.called.items() if task not in before]

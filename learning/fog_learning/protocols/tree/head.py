@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import Blob, Command, Event, Failed, Handle, Measure, Peer, Ran, Ref, Send, Waiting
 from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.protocols.rounds.closing import Closing
+from fog_learning.protocols.rounds.resting import Resting
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.tree.agreement import Agreement
 from fog_learning.protocols.tree.calling import Calling, Cohort, headed
@@ -85,6 +86,9 @@ class ClusterHead(Struct):
     failed: str = ""
     metrics: JobMetrics | UnsetType = UNSET
     """With federated evaluation, in a job that chooses its metrics."""
+    resting: Resting = field(default_factory=Resting)
+    left_out: tuple[str, ...] = ()
+    """Members that the open round would have called if they did not rest."""
 
     def around(self, step: Callable[[], list[Command]], event: Event, links: Downlinks) -> list[Command]:
         """Run the owner's step for this event, and compress its calls if the cluster is compressed."""
@@ -151,11 +155,14 @@ class ClusterHead(Struct):
     def joined(self, peer: Peer, now: float) -> list[Command]:
         """A member joined, or is back as a new instance, whose part in a consensus is lost but whose input is not."""
         name = peer.task
+        self.resting.joined(peer)
         if not self.intake.conduct.meet(peer):
             return []
         lost = self._lost(name, now) if name in self.children and self.phase != "gathering" else []
         child = Child.of(peer)
-        sampled = child.heads and name not in self.calling.cohort.below and any(other not in self.called for other in self.children)
+        sampled = (
+            child.heads and name not in self.calling.cohort.below and any(other not in (*self.called, *self.left_out) for other in self.children)
+        )
         self.children = dict(sorted({**self.children, name: child}.items()))
         self.agreement.renewed(name)
         self.awaited.until.pop(name, None)
@@ -172,7 +179,17 @@ class ClusterHead(Struct):
             return lost if name in self.answers else [*lost, *self.calling.give((name,), self.children)]
         if sampled and any(other in self.children for other in self.called):
             return lost
+        if not self.resting.select([name]):
+            self.left_out = tuple(sorted({*self.left_out, *self.calling.cohort.allowed([name], self.children)}))
+            return [*lost, *self._close_if_ready(now)]
         return [*lost, *self._widen((name,))]
+
+    def on_left(self, peer: Peer, now: float) -> list[Command]:
+        """The table no longer has this member."""
+        if self.phase == "gathering" and peer.task in self.missing():
+            self._miss(peer.task, now)
+        self.resting.left(peer)
+        return self.left(peer.task, now)
 
     def left(self, task: str, now: float) -> list[Command]:
         if task not in self.children:
@@ -214,7 +231,8 @@ class ClusterHead(Struct):
         sites = {self.children[name].site for name in self.called if name in self.children}
         if self.calling.d2d and self.answers:
             names = tuple(name for name in names if self.children[name].site in sites)
-        self.called = tuple(sorted({*self.called, *names}))
+        self.resting.wake(names)
+        self.called, self.left_out = tuple(sorted({*self.called, *names})), tuple(name for name in self.left_out if name not in names)
         before = self.calling.d2d
         if not self.answers:
             self._decide()
@@ -247,7 +265,12 @@ class ClusterHead(Struct):
         self.agreement.mend(sorted(self.children))
         self.agreement.members, self.agreement.settled, self.agreement.error = (), {}, 0.0
         self.awaited.forget(now)
-        self.called = cohort.members(self.children, self.awaited.until, f"clusters/{self.seed}/{self.me}/{number}")
+        chosen = cohort.members(self.children, self.awaited.until, f"clusters/{self.seed}/{self.me}/{number}")
+        self.resting.open(number, now)
+        if evaluate == "only" or not self.resting.select(chosen):
+            self.resting.wake(chosen)
+        self.left_out = tuple(self.resting.left_out(chosen))
+        self.called = tuple(name for name in chosen if name not in self.left_out)
         names = tuple(name for name in self.called if name in self.children)
         self._decide()
         self.closing.open(now, len(self.children), len(names))
@@ -317,6 +340,8 @@ class ClusterHead(Struct):
 
     def _answered(self, sender: str, message: Ready | Contribution, now: float) -> list[Command]:
         calling = self.calling
+        if message.number < calling.number or self.phase not in ("gathering", "agreeing"):
+            self.resting.arrived_late(sender, message.number, now)
         if not calling.is_of(message.number, message.line) or sender not in self.called:
             return [Measure("updates", 1, "late")]
         trains = calling.evaluate != "only"
@@ -377,7 +402,13 @@ class ClusterHead(Struct):
         self.awaited.forget(now)
         if (due := self.intake.due(self.missing())) is not None:
             return self._answered(*due, now)
-        live, complete = sum(1 for name in self.called if name in self.children), not self.missing()
+        resting = tuple(name for name in self.left_out if name in self.children)
+        live, complete = (
+            sum(1 for name in self.called if name in self.children) + len(resting),
+            not self.missing(),
+        )  # a rest does not lower the quorum
+        if complete and resting and not self._suffices(live) and (calls := self._widen(resting)):
+            return calls
         if self.closing.offer(now, len(self.answers), live, complete) != "open":
             return self._close(now)
         if complete and (honest := sorted(self.troubled.keys() - set(self.intake.refused))):
@@ -386,8 +417,28 @@ class ClusterHead(Struct):
             return self._widen(others)
         return []
 
+    def _suffices(self, live: int) -> bool:
+        """Whether the round can do without the members that rest."""
+        return len(self.answers) >= self.closing.required(live)
+
+    def _miss(self, name: str, now: float) -> None:
+        if self.intake.eras is None:  # rows that have moved to a resting member would never be trained on
+            self.resting.miss(name, now)
+
+    def _record_attendance(self, counted: Collection[str], now: float) -> None:
+        """counted: the members whose updates are in the round's result."""
+        for name in self.called:
+            if name in counted:
+                self.resting.forget(name)
+            elif name in self.children and name not in self.troubled and name not in self.empty:
+                self._miss(name, now)
+
     def _close(self, now: float) -> list[Command]:
         self.closing.close()
+        self._record_attendance(self.answers, now)
+        return self._average(now)
+
+    def _average(self, now: float) -> list[Command]:
         if self.calling.evaluate == "only":
             self._end(self.calling.like)
             return []
@@ -475,7 +526,8 @@ class ClusterHead(Struct):
     def note(self) -> str:
         """'vertical: reason' or 'd2d: reason' ('' before the first round), and what is to say of refused updates."""
         how = f"{'d2d' if self.calling.d2d else 'vertical'}: {self.chooser.why}" if self.chooser.why else ""
-        return "; ".join(part for part in (how, self.intake.note()) if part)
+        resting = self.resting.note(self.children, self.intake.conduct.nodes, self.closing.stragglers, may_accept=False)
+        return "; ".join(part for part in (how, self.intake.note(), resting) if part)
 
     def waiting(self) -> Waiting | None:
         match self.phase:

@@ -12,6 +12,7 @@ from fog_common.runtime.machine import Blob, Command, Failed, Numbers, Peer, Ran
 from fog_common.runtime.slots import Slots
 from fog_learning.compression.messages import Stamp
 from fog_learning.protocols.offload.movement.messages import Portions
+from fog_learning.protocols.rounds.resting import queue_length
 from fog_learning.protocols.rounds.sampling import Showings
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.messages import (
@@ -85,6 +86,8 @@ class ClusterMember(Struct):
     """As in Ready; the owner sets them."""
     tree: int | UnsetType = UNSET
     """As in Regrouped. The root collects its round anew over each tree, so the input may then go to a second head."""
+    before: int = 0
+    """Round of the previous input."""
 
     def regroup(self, tree: int, own: Iterable[Peer]) -> bool:
         """Take the event Regrouped; returns whether the tree is a new one."""
@@ -153,7 +156,7 @@ class ClusterMember(Struct):
         used: Portions = (),
     ) -> list[Command]:
         """Give the input of a round to the head; the owner puts a Save before these commands. counts, era, used: as in Contribution."""
-        self.root, self.given_to = call.root, call.head
+        self.root, self.given_to, self.before = call.root, call.head, max(0, self.number)
         self.number, self.base, self.examples, self.slots, self.numbers = call.number, _digest(call), examples, slots, numbers
         self.weights, self.counts, self.era, self.used = weights, counts, era, used
         self.mixing.stop()
@@ -198,7 +201,7 @@ class ClusterMember(Struct):
             stamps=self.stamps,
             evaluation=self.evaluation,
         )
-        return [Send(call.head, update, keep=call.root)]
+        return [Send(call.head, update, keep=call.root, newest=queue_length(self.before, call.number))]
 
     def hear(self, sender: str, message: Heard, now: float) -> list[Command]:
         match message:

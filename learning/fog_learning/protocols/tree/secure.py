@@ -79,6 +79,9 @@ class SecureHead(ClusterHead, kw_only=True):
     def _can_close(self) -> bool:
         return len(self.answers) >= SMALLEST_GROUP or len(self.answers) > len(self._trainers())
 
+    def _suffices(self, live: int) -> bool:
+        return super()._suffices(live) and self._can_close()
+
     def _close(self, now: float) -> list[Command]:
         self.closing.close()
         ready = {name: (answer.slots.members[0], answer.examples) for name, answer in self._trainers().items()}
@@ -108,7 +111,7 @@ class SecureHead(ClusterHead, kw_only=True):
         for name in [name for name in self.answers if name in dropped or name not in self.children]:
             self._not_ready(name)
         self.troubled |= {name: why for name, why in dropped.items() if why}
-        self.called = tuple(sorted({*self.called, *(name for name, child in self.children.items() if not child.heads)}))
+        self.called = tuple(sorted({*self.called, *(name for name, child in self.children.items() if not child.heads and name not in self.left_out)}))
         return [*(Send(name, self.calling.message(name)) for name in self.missing() if name in self.children), *self._close_if_ready(now)]
 
     def _opened(self, opened: Opened, now: float) -> list[Command]:
@@ -119,10 +122,11 @@ class SecureHead(ClusterHead, kw_only=True):
         )
         evaluation = EvaluationSums((opened.metrics.evaluation,)) if opened.metrics.evaluation else UNSET
         heads = {name: answer for name, answer in self.answers.items() if name not in trainers}
+        self._record_attendance({*heads, *opened.members}, now)
         self.answers = heads | {first: Input(slots, examples, opened.metrics.training, evaluation=evaluation)}
         if heads and opened.weights is not None:
             mean, total = Contribution(calling.number, calling.line, opened.weights, examples, slots), Handle(f"sum{calling.number}-{self.opening}")
-            return [self.intake.take(first, mean, calling.like, total, ("added", calling.number, self.opening, first), ""), *super()._close(now)]
+            return [self.intake.take(first, mean, calling.like, total, ("added", calling.number, self.opening, first), ""), *self._average(now)]
         self._end(opened.weights or calling.like)
         assert self.agreed is not None
         self.agreed = replace(self.agreed, members=len(opened.members))

@@ -211,7 +211,7 @@ def test_a_trainer_that_is_always_late_keeps_two_rounds_in_its_residual_and_no_m
                 if not (isinstance(send, Send) and isinstance(send.message, CodedUpdate) and send.message.round < 9)
             ]
 
-    the_job = job({"up": {"quantize": 8}}, 10, stragglers={"deadline_s": 100})
+    the_job = job({"up": {"quantize": 8}}, 10, stragglers={"deadline_s": 10})
     _, schedule = finished(the_job, watch=lose_updates)
     assert trainings == [1, 2, 10]
     assert [record.updates for record in schedule.seats["server"].history] == [3] * 8 + [4, 4]

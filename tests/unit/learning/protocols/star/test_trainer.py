@@ -11,6 +11,7 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Blob, Delivered, Failed, Handle, Joined, Ran, Run, Save, Send, Started, WakeAt, Woke
 from fog_common.runtime.ref_traversal import refs_in
 from fog_common.runtime.slots import Slots
+from fog_common.runtime.spool import WINDOW
 from fog_learning.core.registry import METHODS, resolve_method
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import JobFile, Stragglers
@@ -41,7 +42,7 @@ def test_a_trainer_answers_who_asked_and_keeps_the_update_until_the_root_has_sav
     assert isinstance(run, Run)
     assert run.numbers == {"slot": 0, "layers": "", "round": 1, "steps": 10, "prox_mu": 0.0}
     send, _ = machine.step(TRAINED, 2.0)
-    assert send == Send("server", Update(1, Handle("h1"), 12, Slots.of(0), {"loss": 0.5}), keep=1)
+    assert send == Send("server", Update(1, Handle("h1"), 12, Slots.of(0), {"loss": 0.5}), keep=1, newest=WINDOW)
 
 
 def test_a_trainer_holds_neither_a_large_model_nor_its_update() -> None:

@@ -1,0 +1,76 @@
+"""One node behind a thin link among three healthy ones: the bytes that cross its link, and the rounds in which it counts."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import asdict, replace
+
+from fog_learning.core.backend import Backend
+from fog_learning.job.sections import JobFile
+from fog_sim.bad_link import BadLink, LinkSchedule
+from fog_sim.campaign.bad_links import HEALTHY, STAR, SizedBackend
+from fog_sim.campaign.link_oracles import RepeatOracle
+from fog_sim.costs import Costs, nominal_costs
+from fog_sim.faults import Fault, Schedule
+from fog_sim.links import LinkModel
+from fog_sim.world import Simulation
+
+MODEL_BYTES, TRAIN_S, ROUNDS = 100_000, 12.0, 60
+THIN_UP = LinkModel(up_bytes_s=MODEL_BYTES / 40, down_bytes_s=250_000, latency_s=0.3)
+THIN_DOWN = LinkModel(up_bytes_s=250_000, down_bytes_s=MODEL_BYTES / 40, latency_s=0.3)
+QUORUM = {"stragglers": {"quorum": 0.75}}
+TREE = {"method": {"name": "fog", "mode": "vertical", "local_steps": 1}}
+SECURE = {"privacy": {"secure_aggregation": True}}
+
+
+def open_backend(file: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, Costs]:
+    costs = replace(nominal_costs(file, MODEL_BYTES // 4), measured={"train": TRAIN_S * HEALTHY.node.flops}, rows={0: 1})
+    return SizedBackend(file, slots, roster_size, MODEL_BYTES), costs
+
+
+class Played:
+    def __init__(self, keys: dict[str, Any], thin: LinkModel, *faults: Fault, rounds: int = ROUNDS) -> None:
+        world = Simulation(4, HEALTHY, open_backend, seed=1)
+        node, link = world.nodes["node-4"], BadLink(world.broker, LinkSchedule(thin))
+        world.broker.carriers[node.port] = link
+        node.profile = replace(node.profile, **asdict(thin.facts()))
+        crossed = RepeatOracle("node-4", link)
+        world.start(limit_s=60.0)
+        job = world.submit(STAR | {"train": {"rounds": rounds}, "evaluation": {"where": "none"}} | keys)
+        world.inject(Schedule(list(faults)))
+        self.notes = " ".join(task["note"] for task in world.run(job, 300.0)["tasks"])
+        status = world.run(job, 3000.0)
+        assert status["state"] == "finished", status["line"]
+        self.counted: int = status["slots"][3]["rounds"]["counted"]
+        self.models_up, self.models_down = crossed.up.total_bytes / MODEL_BYTES, crossed.down.total_bytes / MODEL_BYTES
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("keys", "thin"),
+    [(QUORUM, THIN_UP), (QUORUM, THIN_DOWN), (QUORUM | TREE, THIN_UP), (QUORUM | SECURE, THIN_UP), (QUORUM | TREE | SECURE, THIN_UP)],
+    ids=["up", "down", "tree", "secure", "secure-tree"],
+)
+def test_a_node_that_never_counts_rests_and_the_status_says_what_to_change(keys: dict[str, Any], thin: LinkModel):
+    played = Played(keys, thin)
+    assert played.counted == 0
+    assert played.models_up < ROUNDS / 4 and played.models_down < ROUNDS / 3
+    assert "node-4 rests" in played.notes and "stragglers.quorum: 1" in played.notes
+    assert ("late: accept" in played.notes) == (keys == QUORUM)
+
+
+@pytest.mark.slow
+def test_with_late_updates_it_goes_on_at_its_own_pace():
+    played = Played({"stragglers": {"quorum": 0.75, "late": "accept", "late_rounds": 6}}, THIN_UP)
+    assert played.counted >= 7
+    assert played.models_up < played.counted + 9
+    assert "rests" not in played.notes
+
+
+@pytest.mark.parametrize("keys", [pytest.param(QUORUM, marks=pytest.mark.slow), QUORUM | TREE], ids=["star", "tree"])
+def test_the_job_ends_with_the_resting_node_when_the_others_leave(keys: dict[str, Any]):
+    played = Played(keys, THIN_UP, *(Fault(305.0, "leave", f"node-{number}") for number in (1, 2, 3)), rounds=28)
+    assert "node-4 rests" in played.notes
+    assert played.counted >= 2
