@@ -155,7 +155,7 @@ class Intake:
             return
         job.tops[node.node] = max(job.tops.get(node.node, 0), new.incarnation)
         newest = max((seat.last[1] for seat in job.seating.naming(node.node) if seat.last[0] == node.node), default=0)
-        if new.incarnation < newest and not job.is_stale(node.node, new.incarnation):
+        if 0 < new.incarnation < newest and not job.is_stale(node.node, new.incarnation):  # 0: this agent has started none yet
             job.stale[node.node] = new.incarnation
             self._quote(now, job, node.node, "the worker on {} restarts", "a newer one has run on another machine with this id")
             fleet_state.desk.changed(node.node, renew=True)
