@@ -19,7 +19,7 @@ from fog_agent.effects import Effect, MeasureData, Renew, Say, SendLog, Speak, S
 from fog_agent.link import LinkProbe
 from fog_agent.link_monitor import AGENT, LinkMonitor
 from fog_agent.presence import COALESCE_S, Herald, earliest
-from fog_agent.supervised import Slot, answers
+from fog_agent.supervised import Slot, answers, serves_steadily
 from fog_agent.supervisor import AgentLimits, Supervisor
 from fog_agent.traffic import Date
 from fog_agent.worker.frames import LinkTerms
@@ -91,6 +91,9 @@ class StatsDesk:
 
 HIGHEST: Final = LARGEST // 2
 """Incarnation from which a job may be told to go on: there must be room for those that follow."""
+IDLE_REPORT_EVERY: Final = 4
+SERVING_REPORT_EVERY: Final = 2
+"""While nothing changes but measurements and counts, only one heartbeat in so many carries them."""
 STUCK_S: Final = 30.0
 """Time without progress, on one connection, after which a transfer makes the agent probe its broker."""
 RATE_NEWS_S: Final = 600.0
@@ -479,6 +482,14 @@ class AgentCore:
     def _may_be_slow(self) -> bool:
         return self.metered and self._told_link is not UNSET and not self._transfers_much and not self.draining
 
+    @property
+    def _report_every(self) -> int:
+        """One heartbeat in so many has to report."""
+        running = [slot for slot in self.slots.values() if slot.running]
+        if self.draining or self._download is not None or not all(map(serves_steadily, running)):
+            return 1
+        return SERVING_REPORT_EVERY if running else IDLE_REPORT_EVERY
+
     def _apply(self, desired: Desired, now: float) -> None:
         if desired.term is not UNSET and desired.term != self._term:
             self._herald.changed(now)  # the heartbeat tells every coordinator which term counts
@@ -590,8 +601,7 @@ class AgentCore:
             files.on_connected(now)
 
     def _beat(self, now: float) -> None:
-        idle = not (self.draining or self._download is not None or any(slot.running for slot in self.slots.values()))
-        if idle and self.sends_deltas and self._herald.may_be_empty and self._herald.slow == self._may_be_slow:
+        if self.sends_deltas and self._herald.may_be_empty(self._report_every) and self._herald.slow == self._may_be_slow:
             self._herald.beaten(now, again=False)
             self._effects.append(Speak(HeartbeatDelta()))
             return

@@ -16,8 +16,6 @@ REFRESH_S: Final = 300.0
 """Seconds between publications of the presence; its echo also measures the round trip to the broker."""
 SLOW_REFRESH_S: Final = 3600.0
 HURRIED_SPREAD_S: Final = 0.25
-REPORT_EVERY: Final = 4
-"""Of an idle node's heartbeats, one in so many carries its measurements."""
 
 
 def earliest(times: Iterable[float | None]) -> float | None:
@@ -111,10 +109,9 @@ class Herald:
         """Whether a heartbeat is due now."""
         return self.connected and self._beat_at is not None and now >= self._beat_at
 
-    @property
-    def may_be_empty(self) -> bool:
+    def may_be_empty(self, report_every: int) -> bool:
         """Whether the heartbeat that is due need not report anything. A change is reported twice, in case one heartbeat is lost."""
-        return self._calm > 1 and self._calm % REPORT_EVERY != 1
+        return self._calm > 1 and (self._calm - 1) % report_every != 0
 
     def show(self, now: float) -> None:
         self._effects.append(ShowPresence(Presence(self.node, self.nonce, online=True, site=self.site)))

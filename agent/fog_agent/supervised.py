@@ -103,6 +103,12 @@ def answers(state: WorkerState | None) -> bool:
     return state is not None and any(task.serving is not None and task.serving.answering for task in state.tasks)
 
 
+def serves_steadily(slot: Slot) -> bool:
+    """Whether its worker answers with a whole model and tries out no other, so that no decision of the coordinator waits for its counts."""
+    deployment = slot.desired.deployment if slot.desired is not None else None
+    return deployment is not None and answers(slot.state) and not (deployment.shadow or deployment.segment) and deployment.active.split is None
+
+
 def failed_versions(state: WorkerState | None) -> set[int]:
     """Versions of a model that the worker could not load."""
     return {version for task in (state.tasks if state is not None else ()) if task.serving is not None for version in task.serving.failed}

@@ -238,7 +238,7 @@ tests:
       - {expr: 'job_plane:fog_job_bytes:rate1m', eval_time: 4m, exp_samples: [
           {labels: 'job_plane:fog_job_bytes:rate1m{job="digits",plane="up"}', value: 100},
           {labels: 'job_plane:fog_job_bytes:rate1m{job="digits",plane="cast"}', value: 200}]}
-      - {expr: 'node:fog_node_power:watts', eval_time: 4m, exp_samples: [{labels: 'node:fog_node_power:watts{node="pi-1",site="home"}', value: 5}]}
+      - {expr: 'node:fog_node_power:watts', eval_time: 5m, exp_samples: [{labels: 'node:fog_node_power:watts{node="pi-1",site="home"}', value: 5}]}
       - {expr: 'job:fog_wire_overhead:ratio', eval_time: 4m, exp_samples: [{labels: 'job:fog_wire_overhead:ratio{job="digits"}', value: 1.125}]}
 
   - name: disks, journal, certificates and clocks go wrong after ten minutes

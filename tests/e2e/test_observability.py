@@ -19,6 +19,8 @@ from support.broker import needs
 from support.prometheus import promtool
 
 NOT_HERE = {
+    "fog_link_month_limit_bytes": "no node has a limit",
+    "fog_link_rate_bytes_per_second": "no transfer need fill the link",
     "fog_node_stopped": "all agents run",
     "fog_clock_lead_seconds": "all agents have the same clock",
     "fog_certificate_end_timestamp_seconds": "the fleet has no certificates",
@@ -110,8 +112,13 @@ def test_a_fleet_whose_metrics_are_off_measures_nothing_and_trains(tmp_path: Pat
         said = client.request("node.show", node="agent-1")
         (worker,) = said["workers"]
         assert (said["counters"], said["energy_j"]) == ({}, {}) and said["gauges"].keys() <= {"rtt_seconds"}
-        assert worker["counters"] == {} and worker["gauges"].keys() <= {"flops_per_second", "op_overhead_seconds"}
-        assert client.request("job.status", job=job)["bytes"]["total"] > 0
+        assert worker["counters"].keys() == {"link_sent_bytes", "link_received_bytes"} and worker["gauges"].keys() <= {
+            "flops_per_second",
+            "op_overhead_seconds",
+        }
+        status = client.request("job.status", job=job)
+        assert status["bytes"]["total"] > 0 and status["link_bytes"]["sent"] > 0 and not status["link_bytes"]["nodes_unreported"]
+        assert said["link"]["day_bytes"] > worker["counters"]["link_sent_bytes"] + worker["counters"]["link_received_bytes"]
 
 
 @pytest.mark.slow

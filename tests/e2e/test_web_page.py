@@ -179,6 +179,7 @@ def test_markup_stays_text(visitor, fleet, trained):
 
     visitor.open("nodes/agent-1")
     assert shlex.split(visitor.act("Label", Labels=f"note={MARKUP}'$x"))[-1] == f"note={MARKUP}'$x"
+    expect(visitor.card("Link")).to_contain_text(re.compile(r"This month\s*[\d.]+ [KM]iB"))
     shows("Profile")
     shows("Data sets")
     visitor.open("")

@@ -15,9 +15,9 @@ from fog_agent.traffic import Date, MonthLimits
 from fog_common.bus.base import LinkStats
 from fog_common.files.store import stored_file
 from fog_common.wire.link import LinkReport, TransferState
-from fog_common.wire.messages import DesiredJob, Heartbeat, HeartbeatDelta, Presence
-from fog_common.wire.serving import Deployment, Export, Release
-from support.agent_core import COORDINATOR, desired, fresh, heartbeat, kinds, wanted
+from fog_common.wire.messages import DesiredJob, Heartbeat, HeartbeatDelta, Presence, TaskState
+from fog_common.wire.serving import Deployment, Export, Release, ServingState
+from support.agent_core import COORDINATOR, desired, fresh, heartbeat, kinds, ready, wanted
 from support.serving import SIGNATURE
 
 TODAY = Date(2027, 1, 31)
@@ -46,6 +46,14 @@ def report(core: AgentCore, now: float) -> LinkReport:
 def test_an_idle_node_reports_a_change_twice_and_then_in_every_fourth_heartbeat():
     reports = [isinstance(each, Heartbeat) for each in heartbeats(told(fresh(), 2.0), 60.0)]
     assert reports[:10] == [True, True, False, False, False, True, False, False, False, True]
+
+
+@pytest.mark.parametrize(("shadow", "expected"), [(False, [True, True, False, True, False, True]), (True, [True] * 6)])
+def test_a_serving_node_reports_in_every_other_heartbeat_unless_it_is_a_canary(shadow: bool, expected: list[bool]):
+    assert SERVED.deployment is not None
+    core = told(fresh(), 2.0, replace(SERVED, deployment=replace(SERVED.deployment, standby=SERVED.deployment.active, shadow=shadow)))
+    core.on_worker_state("s", ready("s", 1, tasks=(TaskState("entry-pi-1", 1, serving=ServingState(answering=1)),)), True, 2.0)
+    assert [isinstance(each, Heartbeat) for each in heartbeats(core, 60.0)][:6] == expected
 
 
 @pytest.mark.parametrize(("own", "link", "slow"), [(False, "normal", False), (False, "metered", True), (True, "normal", True)])
