@@ -25,8 +25,8 @@ OVERLAP: Final = 0.005
 MARK: Final = b"\x7b"
 MIN_RUN_BYTES: Final = 48
 """Shorter runs of bytes may be equal by chance."""
-MIN_REPEAT_BYTES: Final = 1024
-"""Less may repeat in a message: the header of a model, an offer, or an acknowledgement."""
+MIN_REPEAT_BYTES: Final = 4096
+"""Half of the smallest chunk. Less may repeat in a message: the header of a model, or the body of an offer."""
 
 
 def carried_by(schedule: LinkSchedule, start: float, up_bytes: float, down_bytes: float) -> float:
