@@ -41,8 +41,8 @@ from fog_learning.protocols.rounds.train_metrics import measure_loss, train_metr
 from fog_learning.protocols.tree.graphs import Graph, in_contact, make_graph, metropolis, over_sites, without
 from fog_learning.protocols.tree.mixing import Epoch, Mixing, Share
 
-TRANSFER_SLACK: Final = 8.0
-"""A model may take so many times as long as its link's rate allows, because a slow link is often down as well."""
+TRANSFER_SLACK: Final = 20.0
+"""A model may take so many times as long as its link's rate allows, because a slow link is often down as well, and slower up than down."""
 _OPS = {
     "init": "creating the initial weights",
     "trained": "training",

@@ -53,4 +53,4 @@ def test_a_share_on_a_slow_link_is_no_silence(bytes_per_s: float | None, complai
     (pair,) = [command for command in ada.step(TRAINED, 1.0) if isinstance(command, Run)]
     ada.step(Ran(pair.tag, {"value": Handle("share"), "sent": Handle("share")}), 1.0)
     assert is_silent(100.0) == complains
-    assert is_silent(1000.0)
+    assert is_silent(2000.0)
