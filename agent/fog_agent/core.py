@@ -265,7 +265,7 @@ class AgentCore:
         downloads = []
         if (download := self._download) is not None and (slot := self._supervisor.owner(download.file)) is not None:
             downloads.append(TransferState(slot.job, COORDINATOR, False, download.have_bytes, download.file.size_bytes))
-        self.link.count.on_date(now, today)
+        self.link.count.on_date(today)
         self.link.on_stats(now, AGENT, stats, downloads)
         self._link_changed(now)
 
@@ -395,7 +395,7 @@ class AgentCore:
             self._supervisor.on_month(refusal, now)
             self.on_warning("month", refusal, now)
         known, measured = self.profile.bandwidth_bytes_s, self.link.bandwidth_bytes_per_s
-        rate = self._capped(measured) if measured else known or self._supervisor.limits.policy.max_bytes_per_s
+        rate = measured and self._capped(measured)
         if rate and (not known or (now >= self._rate_news_at + RATE_NEWS_S and not known / 2 < rate < known * 2)):
             self._rate_news_at = now
             self._learn(now, bandwidth_bytes_s=rate)

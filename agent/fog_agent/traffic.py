@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
-
-TRUST_CLOCK_S: Final = 86_400.0
-"""Time after which a date that has gone back is believed. A board without a real-time clock boots with an old date."""
 
 
 class Date(Struct, frozen=True, order=True, array_like=True):
@@ -40,30 +37,32 @@ class Traffic(Struct, frozen=True):
     day: Date = Date()
     day_bytes: Annotated[int, Meta(ge=0, le=1 << 52)] = 0
     month_bytes: Annotated[int, Meta(ge=0, le=1 << 52)] = 0
+    abandoned: Date | None = None
+    """The date from which the clock has jumped back into an earlier month."""
 
 
 class TrafficCount:
     def __init__(self, limits: MonthLimits) -> None:
         self.traffic = Traffic()
         self._limits = limits
-        self._behind_since: float | None = None
 
     def add(self, size_bytes: int) -> None:
         traffic = self.traffic
-        self.traffic = Traffic(traffic.day, traffic.day_bytes + size_bytes, traffic.month_bytes + size_bytes)
+        self.traffic = replace(traffic, day_bytes=traffic.day_bytes + size_bytes, month_bytes=traffic.month_bytes + size_bytes)
 
-    def on_date(self, now: float, today: Date) -> None:
-        """Begin a new day or month if the date has advanced. One that goes back resets nothing."""
-        traffic = self.traffic
+    def on_date(self, today: Date) -> None:
+        """Begin a new day or month if the date has advanced.
+
+        A board without a real-time clock boots with an old date. So neither a jump back resets a count, nor the jump that corrects it.
+        """
+        traffic, renewal = self.traffic, self._limits.renewal
+        same_month = renewal(today) == renewal(traffic.day)
         if today < traffic.day:
-            self._behind_since = now if self._behind_since is None else self._behind_since
-            if now - self._behind_since >= TRUST_CLOCK_S:
-                self.traffic = replace(traffic, day=today)
-            return
-        self._behind_since = None
-        if today > traffic.day:
-            same_month = today < self._limits.renewal(traffic.day)
-            self.traffic = Traffic(today, 0, traffic.month_bytes if same_month else 0)
+            self.traffic = replace(traffic, day=today, abandoned=traffic.abandoned if same_month else traffic.day)
+        elif traffic.abandoned is not None and renewal(today) == renewal(traffic.abandoned):
+            self.traffic = Traffic(today, traffic.day_bytes if today == traffic.abandoned else 0, traffic.month_bytes)
+        elif today > traffic.day:
+            self.traffic = replace(traffic, day=today, day_bytes=0) if same_month else Traffic(today)
 
     @property
     def refusal(self) -> str:

@@ -11,6 +11,7 @@ from fog_coordinator.lifecycle.consistency import misfit
 from fog_coordinator.placement.eligible import task_state, worker_of
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import STOPPED, Node
+from fog_coordinator.state.outages import MAX_FRUITLESS
 from fog_coordinator.state.rules import READY, Rules
 from fog_coordinator.state.seats import Seat
 
@@ -112,10 +113,10 @@ def _outage_wait_s(job: Job, node: Node, rules: Rules) -> float:
     If rounds went on without such a node at each outage, none of its updates might ever count.
     """
     link = node.link
-    if link is None or not node.held or node.stopped:
+    if link is None or not node.held or node.stopped or node.outages.fruitless >= MAX_FRUITLESS:
         return 0.0
     wait_s = LONGEST_RETURN_S if any(transfer.job == job.id for transfer in link.transfers) else 0.0
-    if link.recent_outage_s is not None:
+    if link.recent_outage_s is not None and node.outages.own:
         wait_s = max(wait_s, min(1.5 * link.recent_outage_s + rules.silent_s, LONGEST_OUTAGE_S))
     return wait_s
 

@@ -29,6 +29,7 @@ from fog_common.wire.versions import mismatch
 from fog_coordinator.state.counts import Totals
 from fog_coordinator.state.effects import Row
 from fog_coordinator.state.jobs import Reading
+from fog_coordinator.state.outages import Outages
 from fog_coordinator.state.plausible import plausible
 
 MOST_RETURNS: Final = 20.0
@@ -133,6 +134,7 @@ class Node(Struct):
     """An operator has declared its link metered."""
     link: LinkReport | None = None
     """From the last heartbeat; None: its agent reports none."""
+    outages: Outages = field(default_factory=Outages)
     slow: bool = False
     """The last heartbeat has announced a long pause."""
     keyframe: bytes = b""

@@ -184,6 +184,8 @@ class Registry:
             node.slow = not node.slow
         self._online(now, node)
         node.held, node.link = False, beat.link or None
+        if node.link is not None:
+            node.outages.on_report(now, node.link, self.listening_since)
         node.uptime_s = beat.uptime_s
         node.clock_offset_s = None if beat.clock is UNSET else beat.clock - now
         node.reported_at = node.spoke_at = now
@@ -243,6 +245,8 @@ class Registry:
                 node.told = None
 
     def _offline(self, now: float, node: Node, why: str, gone_at: float) -> None:
+        if node.link is not None:
+            node.outages.on_offline(node.link, node.workers.values())
         node.state, node.since, node.why, node.gone_at = OFFLINE, now, why, gone_at
         self._by_silence[node.slow].pop(node.node, None)
         node.told = None

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from fog_agent.node.traffic_file import MAX_UNSAVED_BYTES, MIN_PAUSE_S, NAME, TrafficFile
-from fog_agent.traffic import TRUST_CLOCK_S, Date, MonthLimits, Traffic, TrafficCount
+from fog_agent.traffic import Date, MonthLimits, Traffic, TrafficCount
 
 DAY = Date(2027, 1, 31)
 
 
 def counted(size_bytes: int, limits: MonthLimits = MonthLimits()) -> TrafficCount:
     count = TrafficCount(limits)
-    count.on_date(0.0, DAY)
+    count.on_date(DAY)
     count.add(size_bytes)
     return count
 
@@ -31,7 +31,7 @@ def counted(size_bytes: int, limits: MonthLimits = MonthLimits()) -> TrafficCoun
 )
 def test_the_counts_turn_over_with_the_day_and_the_month(first_day: int, today: Date, expected: tuple[int, int]):
     count = counted(70, MonthLimits(first_day=first_day))
-    count.on_date(1.0, today)
+    count.on_date(today)
     assert count.traffic == Traffic(today, *expected)
 
 
@@ -40,18 +40,18 @@ def test_a_month_may_span_the_new_year(today: Date, renewal: Date):
     assert MonthLimits(first_day=15).renewal(today) == renewal
 
 
-def test_a_board_that_boots_with_an_old_date_keeps_its_count():
+def test_a_board_that_runs_with_an_old_date_for_days_keeps_its_count():
     count = counted(70)
-    count.on_date(1.0, Date(1970, 1, 1))
-    count.add(5)
-    count.on_date(60.0, DAY)
-    assert count.traffic == Traffic(DAY, 75, 75)
+    for today in (Date(1970, 1, 1), Date(1970, 1, 2), Date(1970, 1, 1), DAY):
+        count.on_date(today)
+        count.add(1)
+    assert (count.traffic.day, count.traffic.month_bytes, count.traffic.abandoned) == (DAY, 74, None)
 
 
-def test_a_date_from_the_future_does_not_stop_the_months_for_ever():
+def test_a_date_from_the_future_does_not_stop_the_months():
     count = counted(70)
-    for now, today in ((1.0, Date(2026, 3, 30)), (1.0 + TRUST_CLOCK_S, Date(2026, 3, 31)), (2 * TRUST_CLOCK_S, Date(2026, 4, 1))):
-        count.on_date(now, today)
+    for today in (Date(2026, 3, 30), Date(2026, 4, 1)):
+        count.on_date(today)
     assert count.traffic == Traffic(Date(2026, 4, 1), 0, 0)
 
 

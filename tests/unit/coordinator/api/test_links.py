@@ -10,9 +10,10 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.jobs import JobStatus, LinkBytes
 from fog_common.wire.link import LinkReport, TransferState
-from fog_common.wire.messages import Heartbeat, Presence
+from fog_common.wire.messages import Announce, Heartbeat, Presence
 from fog_coordinator.api.nodes import node_details
 from fog_coordinator.api.status import status
+from fog_coordinator.moves.live import given_up_at
 from fogctl.show.watch import summary
 from fogctl.verbs.nodes import node_lines
 from support.reports import LINK, MeasuringNode
@@ -61,21 +62,39 @@ def test_bytes_that_nodes_do_not_report_are_not_shown_as_zero():
     assert isinstance(counts, LinkBytes) and counts.sent > counts.received > 0 and counts.downloaded == 5000 and counts.nodes_unreported >= 1
 
 
+def wait_after_outage(world: World, link: LinkReport) -> float:
+    """Let pi-1 report this and lose its connection; returns how long the round would wait for it."""
+    assert world.core is not None
+    node, job = world.core.registry.get("pi-1"), world.core.book["digits"].job
+    world.core.on_announce(world.now, Announce("pi-1", "again", node.profile))
+    world.core.on_heartbeat(world.now, Heartbeat("pi-1", "again", workers=tuple(node.workers.values()), link=link))
+    world.core.on_presence(world.now, Presence("pi-1", "again", online=False))
+    return given_up_at(job, job.seating.on("pi-1")[0], node, 0.0, world.core.rules)
+
+
+SENDING = replace(LINK, transfers=(TransferState("digits", "cloud-1", True, 1, 4),))
+
+
 @pytest.mark.parametrize(
-    ("link", "wait_s"),
+    ("link", "listening_s", "wait_s"),
     [
-        (LINK, 10.0),
-        (replace(LINK, transfers=(TransferState("digits", "cloud-1", True, 1, 4),)), 120.0),
-        (replace(LINK, recent_outage_s=40.0), 80.0),
-        (replace(LINK, recent_outage_s=1e9), 600.0),
+        (LINK, 1e4, 10.0),
+        (SENDING, 1e4, 120.0),
+        (replace(LINK, reconnections=4, recent_outage_s=40.0), 1e4, 80.0),
+        (replace(LINK, reconnections=4, recent_outage_s=5000.0), 1e4, 600.0),
+        (replace(LINK, reconnections=4, recent_outage_s=420.0), 5.0, 10.0),  # the broker itself was away
     ],
 )
-def test_a_round_waits_longer_for_a_node_behind_a_bad_link(link: LinkReport, wait_s: float):
-    world = running(Linked("pi-1", link=link), StandIn("pi-2"))
-    world.core.on_presence(world.now, Presence("pi-1", world.core.registry.get("pi-1").nonce, online=False))
-    world.core.on_timer(world.now + 1.0)
-    (until,) = [wait.until for wait in status_of(world).waits if wait.who == ("pi-1",) and wait.until is not None]
-    assert until == pytest.approx(world.now + wait_s)
+def test_a_round_waits_longer_for_a_node_behind_a_bad_link(link: LinkReport, listening_s: float, wait_s: float):
+    world = running(Linked("pi-1"), StandIn("pi-2"))
+    world.core.registry.listening_since = world.now - listening_s
+    assert wait_after_outage(world, link) == wait_s
+
+
+def test_a_link_that_keeps_returning_without_progress_loses_its_long_wait():
+    world = running(Linked("pi-1"), StandIn("pi-2"))
+    assert [wait_after_outage(world, SENDING) for _ in range(4)] == [120.0, 120.0, 120.0, 10.0]
+    assert wait_after_outage(world, replace(SENDING, transfers=(replace(SENDING.transfers[0], done_bytes=2),))) == 120.0
 
 
 def test_a_node_at_its_monthly_limit_gets_no_new_job():
