@@ -18,6 +18,7 @@ HELD: Final = 256
 """Names of blobs remembered per peer as held there, whole or in part."""
 PROBES: Final = 64
 """Probes per peer whose answers still count."""
+MAX_DEFERRALS: Final = 16
 GOLDEN_RATIO: Final = 1.6180339887
 LetterId = tuple[str, int]
 
@@ -133,7 +134,24 @@ class CastLetter(Protocol):
 class Flow:
     """A parcel on its way to one peer: chunks received, chunks on the way, chunks to send again."""
 
-    __slots__ = ("heard", "hint", "line", "lost", "next", "outstanding", "parcel", "passing", "queued", "received", "resend", "until", "use", "users")
+    __slots__ = (
+        "defer_s",
+        "deferrals",
+        "heard",
+        "hint",
+        "line",
+        "lost",
+        "next",
+        "outstanding",
+        "parcel",
+        "passing",
+        "queued",
+        "received",
+        "resend",
+        "until",
+        "use",
+        "users",
+    )
 
     def __init__(self, line: PeerLine, parcel: Parcel) -> None:
         self.line, self.parcel, self.users = line, parcel, 0
@@ -145,7 +163,14 @@ class Flow:
         self.heard = -math.inf
         self.until = 0.0
         """Time until which another node may bring the blob to the peer, so that no chunk is pushed."""
+        self.defer_s, self.deferrals = 0.0, 0
         self.restart(hint=False)
+
+    def defer(self, now: float, defer_s: float) -> None:
+        """Leave the blob to another node for so long. This is repeated after each of the peer's outages, but not for ever."""
+        if self.deferrals < MAX_DEFERRALS:
+            self.until, self.hint, self.defer_s = now + defer_s, True, defer_s
+            self.deferrals += 1
 
     def restart(self, hint: bool) -> None:
         """Begin again with the first chunk. hint: push no chunk before the peer has reported those that it has."""

@@ -43,7 +43,7 @@ class Sender:
                 flow.until = 0.0
                 flow.hint = flow.hint or (flow.users == 1 and self._asks_first(line, flow.parcel))
             elif flow.users == 1 and frames.is_hash(flow.parcel.digest):  # otherwise an earlier letter carries it already
-                flow.until, flow.hint = now + defer_s, True
+                flow.defer(now, defer_s)
         line.offers[sending.id] = sending
         self.outbox.ready[line.peer] = line
 
@@ -143,6 +143,9 @@ class Sender:
             raise WireError(f"{node} answers our incarnation {ack.of}, this is {self._incarnation}", "dead_incarnation")
         line = self.hear(node, ack.incarnation)
         if line is not None:
+            for flow in line.flows.values() if ack.reconnected else ():
+                if flow.until:
+                    flow.defer(now, flow.defer_s)
             if not greets:
                 answers.apply(self.outbox, now, line, ack)
             line.memory.has_returned |= ack.reconnected

@@ -308,6 +308,19 @@ def test_nodes_that_never_return_hold_only_so_much_memory(monkeypatch):
     assert sum(source.leftovers.small_bytes for source in bob.endpoint._receiver._sources.values()) == 2 * len(BLOB)
 
 
+def test_a_blob_that_another_node_is_to_bring_is_left_to_it_again_after_an_outage():
+    net = Net()
+    ada, bob = pair(net, SMALL)
+    tap = Tap(net)
+    ada.endpoint.send(net.now, bob.address, content("s", "t", b"", ada.add(BLOB)), 1, defer_s=30.0)
+    net.run(1.0)
+    net.cut("bob", back_at=100.0)
+    net.run(129.0)
+    assert tap.sizes == []
+    net.run(200.0)
+    assert only(bob) == BLOB
+
+
 def test_small_blobs_leave_the_offers_frame_when_that_never_gets_through():
     net = Net()
     ada, bob = pair(net)
