@@ -30,6 +30,8 @@ def apply(outbox: Outbox, now: float, line: PeerLine, ack: Ack) -> None:
         if blob.status == frames.UNKNOWN:
             unknown.add(blob.number)
             continue
+        if blob.status == frames.ELSEWHERE:
+            flow.defer_again(now)
         answered = fresh and flow.hint and _answers_offer(ack, flow)
         newest = _blob(now, line, flow, mask, fresh, answered, line.probe_marks.get(blob.number, 0) if echoed else 0)
         if blob.status != frames.DONE or blob.count:  # otherwise its chunks, and all before them, may still be on the way

@@ -29,6 +29,7 @@ class Assembly:
         "count",
         "credit_bytes",
         "digest",
+        "elsewhere_bytes",
         "filled",
         "hash",
         "highest",
@@ -48,6 +49,8 @@ class Assembly:
         self.letters: dict[tuple[str, int], None] = {}
         """(stream, number) of the letters that wait for the blob."""
         self.touched = now
+        self.elsewhere_bytes = 0
+        """What another sender had brought of the blob at the last Ack."""
         self.wrong = 0
         """Times that the complete bytes did not match the name."""
         self.reset()

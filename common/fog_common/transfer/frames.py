@@ -124,6 +124,8 @@ CUT: Final = 5
 """A blob is partly received, and its bitmap had no room for all chunks: the receiver may have more than it says."""
 LOST: Final = 6
 """A letter is dropped, because its sender was not in the receiver's table for a while; the sender offers it again at once."""
+ELSEWHERE: Final = 7
+"""Nothing of a blob has come from this sender, but more has come from another since the last Ack. Only a receiver on a slow link says so."""
 
 
 class LetterState(Struct, frozen=True, array_like=True):

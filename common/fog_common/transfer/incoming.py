@@ -7,7 +7,7 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.transfer.assembly import Assembly
-from fog_common.transfer.frames import BUSY, CUT, DONE, KNOWN, LOST, REFUSED, UNKNOWN, BlobState, LetterState, Offer
+from fog_common.transfer.frames import BUSY, CUT, DONE, ELSEWHERE, KNOWN, LOST, REFUSED, UNKNOWN, BlobState, LetterState, Offer
 from fog_common.transfer.leftovers import Leftovers
 from fog_common.transfer.letters import Address, BlobMeta, Content, Letter
 from fog_common.transfer.window import Ranges, beyond_bytes
@@ -272,7 +272,16 @@ class Source:
             return BlobState(number, KNOWN if whole else CUT, assembly.prefix, beyond)
         return BlobState(number, DONE, self.finished[number]) if number in self.finished else BlobState(number, UNKNOWN)
 
-    def states(self, longest: int) -> tuple[tuple[LetterState, ...], tuple[BlobState, ...]]:
+    def _moves_elsewhere(self, number: int) -> bool:
+        assembly = self.assemblies.get(number)
+        if assembly is None or assembly.held_bytes:
+            return False
+        before = assembly.elsewhere_bytes
+        senders = self._underway.by_digest.get(assembly.digest, ())
+        assembly.elsewhere_bytes = max([before, *(source.by_digest[assembly.digest].held_bytes for source in senders)])
+        return assembly.elsewhere_bytes > before
+
+    def states(self, longest: int, link_is_slow: bool) -> tuple[tuple[LetterState, ...], tuple[BlobState, ...]]:
         """States for an Ack: of changed letters, and of changed and all unfinished blobs, so that the sender learns of every lost chunk.
 
         longest: bytes of a bitmap that fits into a frame.
@@ -280,7 +289,8 @@ class Source:
         letters = tuple(self.letter_state(*name) for name in self.news)
         blobs, room = [], BITMAP_BYTES
         for number in {**self.dirty, **dict.fromkeys(self.assemblies)}:
-            blobs.append(self.blob_state(number, min(room, longest)))
+            elsewhere = link_is_slow and self._moves_elsewhere(number)
+            blobs.append(BlobState(number, ELSEWHERE) if elsewhere else self.blob_state(number, min(room, longest)))
             room -= len(blobs[-1].beyond)
         self.news.clear()
         self.dirty.clear()

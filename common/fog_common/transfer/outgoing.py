@@ -18,7 +18,7 @@ HELD: Final = 256
 """Names of blobs remembered per peer as held there, whole or in part."""
 PROBES: Final = 64
 """Probes per peer whose answers still count."""
-MAX_DEFERRALS: Final = 16
+MAX_DEFERRALS: Final = 32
 GOLDEN_RATIO: Final = 1.6180339887
 LetterId = tuple[str, int]
 
@@ -135,8 +135,8 @@ class Flow:
     """A parcel on its way to one peer: chunks received, chunks on the way, chunks to send again."""
 
     __slots__ = (
-        "defer_s",
-        "deferrals",
+        "_defer_s",
+        "_last_until",
         "heard",
         "hint",
         "line",
@@ -163,14 +163,18 @@ class Flow:
         self.heard = -math.inf
         self.until = 0.0
         """Time until which another node may bring the blob to the peer, so that no chunk is pushed."""
-        self.defer_s, self.deferrals = 0.0, 0
+        self._defer_s = self._last_until = 0.0
         self.restart(hint=False)
 
     def defer(self, now: float, defer_s: float) -> None:
-        """Leave the blob to another node for so long. This is repeated after each of the peer's outages, but not for ever."""
-        if self.deferrals < MAX_DEFERRALS:
-            self.until, self.hint, self.defer_s = now + defer_s, True, defer_s
-            self.deferrals += 1
+        """Leave the blob to another node for so long."""
+        self.until, self.hint = now + defer_s, True
+        self._defer_s, self._last_until = defer_s, now + MAX_DEFERRALS * defer_s
+
+    def defer_again(self, now: float) -> None:
+        """Give that node its time anew, because it is making progress or the peer was away; but not for ever."""
+        if self.until:
+            self.until = min(now + self._defer_s, self._last_until)
 
     def restart(self, hint: bool) -> None:
         """Begin again with the first chunk. hint: push no chunk before the peer has reported those that it has."""

@@ -67,7 +67,7 @@ class OwedAcks:
         for source in due:
             self._late.pop(source.address.node, None)
             source.told = (source.told[1], max(2, min(limits.window_chunks, limits.inbox_messages // max(1, senders))))
-            acks += self._frames(source, *source.states(limits.chunk_bytes // 4), limits, False)
+            acks += self._frames(source, *source.states(limits.chunk_bytes // 4, self.down_bytes_per_s > 0), limits, False)
             source.reconnected = False
         if not self._late:
             self.late_at = math.inf

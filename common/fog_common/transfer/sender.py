@@ -144,8 +144,7 @@ class Sender:
         line = self.hear(node, ack.incarnation)
         if line is not None:
             for flow in line.flows.values() if ack.reconnected else ():
-                if flow.until:
-                    flow.defer(now, flow.defer_s)
+                flow.defer_again(now)
             if not greets:
                 answers.apply(self.outbox, now, line, ack)
             line.memory.has_returned |= ack.reconnected

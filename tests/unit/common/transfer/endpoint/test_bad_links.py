@@ -321,6 +321,21 @@ def test_a_blob_that_another_node_is_to_bring_is_left_to_it_again_after_an_outag
     assert only(bob) == BLOB
 
 
+def test_a_slow_downlink_gets_no_second_copy_of_a_blob_that_a_neighbour_is_still_bringing():
+    net = Net(delay_s=5.0)
+    ada, bob = pair(net, SMALL)
+    neighbour = net.site("eve", limits=SMALL)
+    bob.endpoint.set_link(LinkRates(down=THIN))
+    tap = Tap(net)
+    ada.endpoint.send(net.now, bob.address, content("s", "t", b"", ada.add(BLOB)), 1, defer_s=30.0)
+    send(net, neighbour, bob, neighbour.add(BLOB))
+    net.run(60.0)
+    assert bob.arrived == []
+    net.run()
+    assert len(bob.arrived) == 2
+    assert sum(tap.sizes) == len(BLOB)
+
+
 def test_small_blobs_leave_the_offers_frame_when_that_never_gets_through():
     net = Net()
     ada, bob = pair(net)
