@@ -34,7 +34,6 @@ NODE: Final = "pi-1"
 PORT: Final = 8883
 POLL_S: Final = 0.5
 START_S: Final = 300.0
-QUIET_S: Final = 5.0
 
 
 class ShapedFleet:
@@ -70,7 +69,7 @@ class ShapedFleet:
         self.fogctl("node", "set", node, "--no-right=hold_copies")
         self._start_agent(node, config or {}, *inside(node))
         self.wait(f"{node} to join", lambda: self.is_online(node))
-        self.wait(f"the link of {node} to be quiet", lambda: _is_quiet(shaper))
+        self.wait(f"the link of {node} to be quiet", shaper.is_quiet)
         return shaper
 
     def start_plain_copy(self, link: Link, sizes: list[int]) -> Shaper:
@@ -126,8 +125,3 @@ class ShapedFleet:
             keys[key] = keys.get(key, {}) | value if isinstance(value, dict) else value
         file.write_text(yaml.safe_dump(keys))
         self.deployment.start(node, node, *prefix, "fog-agent", "run", "--config", file)
-
-
-def _is_quiet(shaper: Shaper) -> bool:
-    now = time.monotonic()
-    return not any(packet.is_full for direction in (shaper.up, shaper.down) for packet in direction.between(now - QUIET_S, now))

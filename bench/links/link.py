@@ -40,6 +40,7 @@ class Link:
         return int(elapsed_s // self.period_s) + 1
 
 
+WIRED: Final = Link(10, 50_000, 50_000)
 LTE: Final = Link(80, 2000, 10_000)
 SLOW: Final = Link(600, 256, 2000)
 POOR: Final = Link(600, 256, 256, loss=0.02)

@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from bench.links.fleet import NODE, ShapedFleet
-from bench.links.link import LTE, Link
+from bench.links.link import WIRED, Link
 from bench.links.row import Row, missed
 from bench.links.traffic import Traffic
 from bench.peers.deployment import Failed
@@ -36,8 +36,8 @@ class Round:
         hidden: The widths of the perceptron's hidden layers.
         job: Sections that replace those of plain FedAvg.
         transfers: The bytes of each parameter that must cross the link, for each transfer in turn: down, up, down, and so on.
-        trainers: Further nodes with data, each behind LTE.
-        heads: Nodes of the tier fog, each behind LTE.
+        trainers: Further nodes with data, each on a wired link.
+        heads: Nodes of the tier fog, each on a wired link.
         rounds: The job's rounds. Each must have the updates of all nodes.
     """
 
@@ -138,9 +138,9 @@ def _beside_plain_copy(spec: Round, fleet: ShapedFleet) -> tuple[Outcome, Traffi
     started_at = time.monotonic()
     shaper = fleet.start_plain_copy(spec.link, spec.sizes)
     for node in spec.trainers:
-        fleet.add_node(node, LTE)
+        fleet.add_node(node, WIRED)
     for node in spec.heads:
-        fleet.add_node(node, LTE, tier="fog")
+        fleet.add_node(node, WIRED, tier="fog")
     fleet.add_node(NODE, spec.link)
     outcome = _train(spec, fleet)
     fleet.wait("the plain copy", lambda: fleet.plain_copy_ended_at() is not None, spec.limit_s)

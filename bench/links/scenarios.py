@@ -29,7 +29,7 @@ class Scenario(NamedTuple):
 
 _TREE: Final = {"method": {"name": "fog", "mode": "vertical", "local_steps": 1}, "topology": {"parents": {NODE: "gate"}}}
 _GOSSIP: Final = {"method": {"name": "gossip", "local_steps": 1}}
-"""A peer receives its neighbour's model and sends its own. Then it sends their mix for the result."""
+"""Both peers end with the same model, so the result needs no further upload from the measured one."""
 _COMPRESSED: Final = {"compression": {"up": {"quantize": 8}}}
 """With compression the nodes make the first model from the seed, so it takes a second round to send one down."""
 
@@ -42,7 +42,7 @@ SCENARIOS: Final = {
     "flap-25mb": Scenario(18, partial(flap, Round(FLAP, 1130, hidden=(2500, 2425)))),
     "flap-5min": Scenario(11, partial(flap, Round(replace(FLAP, on_s=10, off_s=300), 960, hidden=(600, 590)))),
     "flap-tree": Scenario(4, partial(flap, Round(FLAP, 290, job=_TREE, heads=("gate",)))),
-    "flap-gossip": Scenario(5, partial(flap, Round(FLAP, 410, job=_GOSSIP, transfers=(4, 4, 0, 4), trainers=("pi-2",)))),
+    "flap-gossip": Scenario(5, partial(flap, Round(FLAP, 410, job=_GOSSIP, trainers=("pi-2",)))),
     "flap-compressed": Scenario(5, partial(flap, Round(FLAP, 410, hidden=(1700, 1690), job=_COMPRESSED, transfers=(0, 1, 1, 1), rounds=2))),
     "flap-among": Scenario(5, partial(flap, Round(FLAP, 290, trainers=("pi-2", "pi-3")))),
     "idle": Scenario(16, partial(bill, 200, serves=False, metered=False)),

@@ -27,6 +27,7 @@ FULL_BYTES: Final = 1400
 """A packet with so much TCP payload is part of a large message."""
 BULK_PACKETS: Final = 10
 """So many full packets in one direction are a transfer; a TLS handshake has fewer."""
+QUIET_S: Final = 5.0
 _TUNSETIFF: Final = 0x400454CA
 _TUN_WITHOUT_HEADER: Final = 0x1001
 _SYN: Final = 0x02
@@ -89,6 +90,11 @@ class Shaper:
     def ip_bytes(self) -> int:
         """Bytes offered to the link in both directions, including those that it dropped."""
         return self.up.ip_bytes + self.down.ip_bytes
+
+    def is_quiet(self) -> bool:
+        """Return whether no large message has passed for QUIET_S, such as those with which a new agent measures its link."""
+        now = time.monotonic()
+        return not any(packet.is_full for direction in (self.up, self.down) for packet in direction.between(now - QUIET_S, now))
 
     def await_transfer(self) -> None:
         """Set `transfer_began_at` when the next transfer begins, and let the first window of a flapping link start then."""

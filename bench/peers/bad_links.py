@@ -19,6 +19,7 @@ IDLE_S: Final = 600.0
 
 def one_round(system: System, shaper: Shaper) -> Outcome:
     """The time from the start of the first transfer to the end of the round, and the IP bytes since the submit."""
+    system.deployment.wait("the link to be quiet", shaper.is_quiet)
     bytes_before = shaper.ip_bytes
     shaper.await_transfer()
     system.submit()

@@ -57,7 +57,10 @@ class Cell(NamedTuple):
 
 def table(results: Sequence[Result], rows: Sequence[Row] = ROWS) -> str:
     """The results with their commands and versions. The last column names each peer whose printed figure is better than ours."""
-    heads = [f"{system.title} {_distinct(each.version for each in results if each.system == name)}".strip() for name, system in SYSTEMS.items()]
+    heads = [
+        f"{system.title} {_distinct(each.version.partition('+')[0] for each in results if each.system == name)}".strip()
+        for name, system in SYSTEMS.items()
+    ]
     lines = [["", *heads, f"ahead of {OURS}"], ["---"] * (len(SYSTEMS) + 2)]
     for row in rows:
         cells = {name: _cell(row, [each for each in results if (each.system, each.part) == (name, row.part)]) for name in SYSTEMS}
