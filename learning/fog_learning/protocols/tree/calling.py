@@ -86,6 +86,8 @@ class Calling(Struct):
     """Member -> neighbour that was asked to bring it the weights."""
     failed: tuple[tuple[str, str], ...] = ()
     """(neighbour, member) whom it did not bring them in time: the head sends them itself, until one of the two is a new instance."""
+    interrupted: tuple[str, ...] | UnsetType = UNSET
+    """Members whose link has broken amid a round. The head sends them the weights itself, so that a transfer that it has begun goes on."""
     lost: dict[int, Lost] = {}
     """As in Call."""
     defer_s: float = 30.0
@@ -143,6 +145,10 @@ class Calling(Struct):
         self.served.pop(name, None)
         self.failed = tuple(pair for pair in self.failed if name not in pair)
 
+    def joined(self, name: str, was_interrupted: bool) -> None:
+        others = tuple(other for other in self.interrupted or () if other != name)
+        self.interrupted = ((*others, name) if was_interrupted else others) or UNSET
+
     def unserved(self, name: str, seconds: float) -> None:
         """The member has the weights, but not from a neighbour. seconds: since the round opened; sooner than `defer_s` no neighbour is to blame."""
         if (neighbour := self.served.pop(name, None)) is not None and seconds >= self.defer_s:
@@ -189,6 +195,6 @@ class Calling(Struct):
 
     def _serve(self, neighbour: str, names: list[str]) -> tuple[str, ...]:
         """Note that the neighbour brings the weights to these members; returns those that it has not failed before."""
-        served = tuple(name for name in names if (neighbour, name) not in self.failed)
+        served = tuple(name for name in names if (neighbour, name) not in self.failed and name not in (self.interrupted or ()))
         self.served |= dict.fromkeys(served, neighbour)
         return served

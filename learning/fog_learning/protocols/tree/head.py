@@ -156,6 +156,7 @@ class ClusterHead(Struct):
         """A member joined, or is back as a new instance, whose part in a consensus is lost but whose input is not."""
         name = peer.task
         self.resting.joined(peer)
+        self.calling.joined(name, was_interrupted=name in self.resting.stragglers)
         if not self.intake.conduct.meet(peer):
             return []
         lost = self._lost(name, now) if name in self.children and self.phase != "gathering" else []
