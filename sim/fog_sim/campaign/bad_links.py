@@ -1,4 +1,4 @@
-"""Jobs behind links that are thin, or that flap until the job ends. `python -m fog_sim.campaign.chaos --only bad-links --schedules 200`.
+"""Jobs behind links that are thin, or that flap until the job ends. `python -m fog_sim.campaign.chaos --only bad-links --schedules 100`.
 
 A model takes many frames, and on a flapping link several of its windows. What must hold (fog_sim.campaign.link_oracles):
 
