@@ -239,6 +239,10 @@ class Outbox:
         """See Endpoint.lacks."""
         return self._endpoint.lacks(node, digests)
 
+    def taken(self, node: str, digests: set[str]) -> int:
+        """See Endpoint.taken."""
+        return self._endpoint.taken(node, digests)
+
     def received(self, node: str) -> int:
         """See Endpoint.received."""
         return self._endpoint.received(node)

@@ -144,9 +144,9 @@ class Replication:
         return record if node == buddy else None
 
     def _taken(self, task: str, node: str) -> int:
-        """Minus the bytes that the buddy still lacks of the copy on its way, or of the one that waits for other letters with the same bytes."""
+        """The bytes that the buddy has of the copy on its way, or of the one that waits for other letters with the same bytes."""
         record = next((record for record in self._leaving.values() if record.task == task), self._waiting.get(task))
-        return 0 if record is None else -self._mail.lacks(node, record.digests())
+        return 0 if record is None else self._mail.taken(node, record.digests())
 
     def _is_leaving(self, task: str) -> bool:
         return any(record.task == task for record in self._leaving.values())

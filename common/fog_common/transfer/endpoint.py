@@ -254,6 +254,11 @@ class Endpoint:
         line = self._sender.outbox.lines.get(node)
         return 0 if line is None else sum(flow.bytes_left for digest, flow in line.flows.items() if digest in digests)
 
+    def taken(self, node: str, digests: Collection[str]) -> int:
+        """Bytes that the node has acknowledged of those of these blobs that are on their way to it."""
+        line = self._sender.outbox.lines.get(node)
+        return 0 if line is None else sum(flow.parcel.size - flow.bytes_left for digest, flow in line.flows.items() if digest in digests)
+
     def received(self, node: str) -> int:
         """Bytes of blobs that have come from that node's present process."""
         return self._receiver.received(node)

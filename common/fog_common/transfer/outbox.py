@@ -248,9 +248,11 @@ class Outbox:
         for flow in list(line.flows.values()):
             parcel = flow.parcel
             fitting = frame_bytes(bytes_per_s, self.limits.chunk_bytes, parcel.size)
-            too_large = min(parcel.chunk, parcel.size) > MISFIT * fitting and not flow.done and not self._others_go_first(flow)
+            too_large = min(parcel.chunk, parcel.size) > MISFIT * fitting and not flow.done
             too_small = MISFIT * parcel.chunk < fitting and flow.bytes_left > 8 * fitting and self._is_last(flow)
-            if (too_large or too_small) and not self._stays_cast(flow):
+            if too_large and self._others_go_first(flow):
+                flow.hint = flow.hint or flow.passing is None  # it waits, and the answer to a later probe finds the others done
+            elif (too_large or too_small) and not self._stays_cast(flow):
                 self._recut(parcel, fitting)
 
     def fit_inline(self, sending: Sending) -> None:

@@ -21,7 +21,8 @@ BLOB = random.Random(0).randbytes(400_000)
 
 
 @pytest.mark.parametrize(
-    ("name", "seed"), few([("link-star", 2), ("link-replicas", 5), ("link-root", 0), ("link-tree-head", 4), ("link-compressed", 3)], 1, 3)
+    ("name", "seed"),
+    few([("link-star", 2), ("link-tree", 100), ("link-replicas", 5), ("link-root", 0), ("link-tree-head", 4), ("link-compressed", 3)], 1, 3),
 )
 def test_a_job_ends_in_time_and_sends_nothing_twice(name: str, seed: int):
     (played,) = chaos.link_campaign(seed, 1, name)
