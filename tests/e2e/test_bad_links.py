@@ -42,14 +42,17 @@ def model_bytes(hidden: int) -> int:
     return 4 * (65 * hidden + (hidden + 1) * hidden + (hidden + 1) * 10)
 
 
-def has_trainer(status: dict[str, Any]) -> bool:
-    return any(task["live"] for task in status["tasks"] if task["role"] == "trainer")
+def has_noticed_outage(status: dict[str, Any]) -> bool:
+    """Whether the coordinator has given the trainer up, or has decided to wait long for its link."""
+    is_live = any(task["live"] for task in status["tasks"] if task["role"] == "trainer")
+    return not is_live or any("is gone" in wait["what"] and (wait["until_s"] or 0) > 60 for wait in status["waits"])
 
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     needs("mosquitto", find_mosquitto())
-    fleet = SecureFleet(tmp_path_factory.mktemp("fleet"), 2, start_agents=False, coordinator_options={"return_s": 0.5}, log_level="INFO")
+    options = {"return_s": 0.5, "jobs_per_node": 2}
+    fleet = SecureFleet(tmp_path_factory.mktemp("fleet"), 2, start_agents=False, coordinator_options=options, log_level="INFO")
     with Proxy() as proxy, fleet, fleet.client() as client:
         broker = fleet.broker_config
         fleet.start_agent(CLOUD_NODE)
@@ -70,10 +73,10 @@ def test_a_round_goes_on_where_each_outage_stopped_it(site: Site) -> None:
     link.drop_after(int(0.4 * needed))
     job = site.submit(FLAP, 1400)
 
-    fleet.until(client, job, lambda status: link.is_black_hole and not has_trainer(status), "first outage")
+    fleet.until(client, job, lambda status: link.is_black_hole and has_noticed_outage(status), "first outage")
     link.drop_after(int(0.4 * needed))
     link.heal()
-    fleet.until(client, job, lambda status: link.is_black_hole and not has_trainer(status), "second outage")
+    fleet.until(client, job, lambda status: link.is_black_hole and has_noticed_outage(status), "second outage")
     link.heal()
     fleet.finished(client, job)
 
