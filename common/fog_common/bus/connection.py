@@ -166,7 +166,7 @@ class MqttConnection:
             self._turn.release()
 
     def unacknowledged(self) -> list[Queued]:
-        return [letter for _, letter in self._unacknowledged]
+        return [queued for _, queued in self._unacknowledged]
 
     @property
     def hung_up(self) -> bool:
@@ -333,8 +333,8 @@ class MqttConnection:
             self.keepalive.received(now)
             throttle.spend(now, client.read_bytes - before)
         while self._unacknowledged and self._unacknowledged[0][0].rc == 0 and self._unacknowledged[0][0].is_published():
-            _, letter = self._unacknowledged.popleft()
-            self._line.acknowledged(letter)
+            _, queued = self._unacknowledged.popleft()
+            self._line.acknowledged(queued)
 
     def _lost(self) -> ConnectionEnd:
         """The end of a connection that the broker closed without a reason (mosquitto 2.0 gives none even under MQTT 5)."""
@@ -385,19 +385,19 @@ class MqttConnection:
         """Hand messages to paho, as many as AHEAD_S and the cap allow, and write them. True if more could be sent at once."""
         line, client, ahead = self._line, self._client, 0
         throttle, now = line.up_throttle, time.monotonic()
-        while ahead < self._ahead_bytes and (letter := line.take(self._window - len(self._unacknowledged), not throttle.wait_s(now))) is not None:
-            if len(letter.payload) > line.max_payload:  # queued before the broker announced its limit
-                line.forget(letter, f"over the broker's limit of {line.max_payload} B")
+        while ahead < self._ahead_bytes and (queued := line.take(self._window - len(self._unacknowledged), not throttle.wait_s(now))) is not None:
+            if len(queued.payload) > line.max_payload:  # queued before the broker announced its limit
+                line.forget(queued, f"over the broker's limit of {line.max_payload} B")
                 continue
-            ahead += len(letter.payload) + 64
-            if not letter.qos:
-                throttle.spend(now, len(letter.topic) + len(letter.payload))
-                client.publish_once(letter.topic, letter.payload, letter.retain)
+            ahead += len(queued.payload) + 64
+            if not queued.qos:
+                throttle.spend(now, len(queued.topic) + len(queued.payload))
+                client.publish_once(queued.topic, queued.payload, queued.retain)
                 continue
-            info = client.publish(letter.topic, letter.payload, letter.qos, letter.retain)
+            info = client.publish(queued.topic, queued.payload, queued.qos, queued.retain)
             while info.rc == MQTTErrorCode.MQTT_ERR_QUEUE_SIZE:  # the next packet id is still in use
-                info = client.publish(letter.topic, letter.payload, letter.qos, letter.retain)
-            self._unacknowledged.append((info, letter))
+                info = client.publish(queued.topic, queued.payload, queued.qos, queued.retain)
+            self._unacknowledged.append((info, queued))
         if ahead:
             self.keepalive.sent(now)
             client.loop_write()
@@ -482,7 +482,7 @@ class MqttConnection:
 
     def _on_publish(self, client: paho.Client, userdata: Any, mid: int, reason: ReasonCode, properties: Any) -> None:
         if reason.is_failure:
-            topic = next((letter.topic for info, letter in self._unacknowledged if info.mid == mid), "?")
+            topic = next((queued.topic for info, queued in self._unacknowledged if info.mid == mid), "?")
             if str(reason) == "Not authorized":
                 log.error("the broker refuses the message on %s: %s; check its access list", topic, reason)
             else:

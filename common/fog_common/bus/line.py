@@ -123,9 +123,9 @@ class BusLine:
         size = payload.nbytes if isinstance(payload, memoryview) else len(payload)
         if size > self.max_payload:
             raise TooLarge(size, self.max_payload, f"message on {topic}")
-        letter = Queued(topic, bytes(payload) if copy or isinstance(payload, memoryview) else payload, qos, retain)
+        message = Queued(topic, bytes(payload) if copy or isinstance(payload, memoryview) else payload, qos, retain)
         with self._lock:
-            self._queue.put(letter, self._up)
+            self._queue.put(message, self._up)
 
     @property
     def queued_bytes(self) -> int:
@@ -160,18 +160,18 @@ class BusLine:
     def take(self, window: int, bulk: bool = True) -> Queued | None:
         """The next message to send. None while a change waits, so that a subscription precedes messages published after it."""
         with self._lock:
-            letter = None if self._changes else self._queue.take(window, bulk)
-            if letter is not None and letter.qos:
-                self._handed_bytes += len(letter.payload)
-            return letter
+            message = None if self._changes else self._queue.take(window, bulk)
+            if message is not None and message.qos:
+                self._handed_bytes += len(message.payload)
+            return message
 
     def more(self, window: int, bulk: bool = True) -> bool:
         """Whether a change or a message could be sent at once."""
         with self._lock:
             return bool(self._changes) or self._queue.ready(window, bulk)
 
-    def acknowledged(self, letter: Queued) -> None:
-        self._handed_bytes -= len(letter.payload)
+    def acknowledged(self, message: Queued) -> None:
+        self._handed_bytes -= len(message.payload)
 
     def opened(self) -> None:
         with self._lock:
@@ -184,15 +184,15 @@ class BusLine:
             given_up = self._queue.put_back(unacknowledged)
             self._queue.drop_bulk()
             self._handed_bytes = 0
-        for letter in given_up:
-            log.error("gave up a message that no connection survived topic=%s size=%d", letter.topic, len(letter.payload))
+        for message in given_up:
+            log.error("gave up a message that no connection survived topic=%s size=%d", message.topic, len(message.payload))
 
-    def forget(self, letter: Queued, why: str) -> None:
+    def forget(self, message: Queued, why: str) -> None:
         with self._lock:
             self._queue.dropped += 1
-            if letter.qos:
-                self._handed_bytes -= len(letter.payload)
-        log.error("dropped a message: %s topic=%s size=%d", why, letter.topic, len(letter.payload))
+            if message.qos:
+                self._handed_bytes -= len(message.payload)
+        log.error("dropped a message: %s topic=%s size=%d", why, message.topic, len(message.payload))
 
     def after_read(self, call: Callable[[], None]) -> None:
         """For the handler of a message: call this once the other messages of the read are handled, and before their answers are sent."""
