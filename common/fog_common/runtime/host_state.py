@@ -121,7 +121,7 @@ class Parked:
 
 
 AGAIN: Final = frozenset({"not_placed", "no_such_task"})
-"""Refusals after which a task's letter is sent again: the two hosts have different tables."""
+"""Refusals after which a task's message is sent again: the two hosts have different tables."""
 
 
 class HostState:

@@ -3,7 +3,7 @@
 `Placer.place` takes these steps, in this order:
 
 1. compare: instances that are gone, instances that have come, whether the root is among these (`root_saved` is then unknown);
-2. give up letters to instances that are gone, and answers to ingress peers that are; messages to a silent one wait for it,
+2. give up messages to instances that are gone, and answers to ingress peers that are; those to a silent one wait for it,
    and one that is back is asked what it has;
 3. drop tasks that are not this node's any more, and letters with rows whose owners have withdrawn their consent: before step 4, or they would be
    offered under the new view;
@@ -12,7 +12,7 @@
    message of a new instance never comes before its `Joined`;
 6. open tasks that are new here, from a Save of this disk, of another node, or from the beginning;
 7. send again: kept messages to new instances, refused letters, messages that silent tasks missed;
-8. copy the newest Saves again whose copies are neither confirmed nor arriving, or whose buddy changed;
+8. copy the newest checkpoints again whose replicas are neither confirmed nor arriving, or whose replica holder changed;
 9. listen to the casts of this node's roles; end the job with its present model if the table says stop; hand in a lost result again.
 
 The host then takes letters that waited for this view (fog_common.runtime.inbound).

@@ -43,10 +43,10 @@ class Replication:
         """Whether a copy of the task waits or is on its way."""
         return task in self._waiting or self._is_leaving(task)
 
-    def is_arriving(self, task: str, buddy: str) -> bool:
+    def is_arriving(self, task: str, holder: str) -> bool:
         """Whether a copy of the task is partly with that node, and the rest is on its way."""
         leaving = [(key, record) for key, record in self._leaving.items() if record.task == task]
-        return any(self._mail.has(key) and self._mail.lacks(buddy, record.digests()) for key, record in leaving)
+        return any(self._mail.has(key) and self._mail.lacks(holder, record.digests()) for key, record in leaving)
 
     def offer(self, now: float, table: Table, record: Record, anew: bool = False) -> bool:
         """Send the newest durable Save of a task to its buddy. Returns whether the Save is to count only once the copy is there.
