@@ -1,0 +1,90 @@
+"""What an error may say outside the node on which it happened (ADR 75). Pure.
+
+An error's text may quote a row, so it is withheld from a private job unless the code that raises it declares what may leave:
+
+    raise ConfigError(public(f"layer {name} is not supported"))
+    raise OpError(Problem(f"label {label} is too large", public="a label is too large"))
+
+The declaration belongs to the text. `problem_of`, `framed` and `joined` keep it; `str` and f-strings drop it, which withholds more.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from fog_common.errors import FogError, Refused
+
+WITHHELD: Final = "an error whose text may quote private rows"
+PUBLIC_PREFIX: Final = "privacy.dp:"
+"""A text that begins with it explains a rule of differential privacy, and must hold nothing from the rows."""
+
+_QUOTED: Final = re.compile(r"""(?<!\w)b?['"].*['"]""")
+_NUMBER: Final = re.compile(
+    r"(?<=\s)(?<!line )(?<!row )(?<!column )(?<!has )(?<!than )(?!(?<=since )1970)-?\d[\d.e+-]*+(?! (?:fields|files|columns))(?![\w/])"
+)
+"""One that is neither a place in a file nor a size."""
+_MARKS: Final = " to '.' or ','"
+"""The end of a remedy whose quotes hold no value."""
+
+
+class Problem(str):
+    """The full text of an error, with the shorter forms that may leave the node."""
+
+    public: str
+    """Holds nothing that comes from the rows, except their number and the names of their columns."""
+    unsealed: str
+    """Quotes no value, but may name a file and a line. It is `public` unless it is given."""
+
+    def __new__(cls, text: str, public: str = WITHHELD, unsealed: str | None = None) -> Problem:
+        problem = super().__new__(cls, text)
+        problem.public, problem.unsealed = public, public if unsealed is None else unsealed
+        return problem
+
+
+def public(text: str) -> Problem:
+    """Declare that a text holds nothing from the rows. A Problem keeps its own declaration."""
+    return text if isinstance(text, Problem) else Problem(text, text)
+
+
+def as_problem(text: str) -> Problem:
+    """Return a text of ours with its forms. One without a declaration is taken to quote no value, but is not public."""
+    if isinstance(text, Problem):
+        return text
+    return public(text) if text.startswith(PUBLIC_PREFIX) else Problem(text, unsealed=text)
+
+
+def problem_of(error: BaseException, *, reads_rows: bool = True) -> Problem:
+    """Return the text of an error with its forms. Of an exception that is not ours, only the type may leave the node.
+
+    Args:
+        error: Any exception.
+        reads_rows: False if the code that raised it has no access to rows, so that a text without a declaration is public.
+    """
+    if len(error.args) == 1 and isinstance(error.args[0], Problem):
+        return error.args[0]
+    text, kind = str(error), type(error).__name__
+    if not reads_rows or isinstance(error, Refused | ImportError):
+        return public(text)
+    if isinstance(error, FogError):
+        return as_problem(text)
+    return Problem(text, f"{kind} (out of memory)" if "out of memory" in text or "allocate memory" in text else kind)
+
+
+def framed(before: str, text: str, after: str = "") -> Problem:
+    """Put public words around each form of a text."""
+    problem = as_problem(text)
+    return Problem(*(f"{before}{form}{after}" for form in (problem, problem.public, problem.unsealed)))
+
+
+def joined(texts: Iterable[str]) -> Problem:
+    """Make one sentence of several, in each form."""
+    problems = [as_problem(text) for text in texts]
+    return Problem("; ".join(problems), "; ".join(each.public for each in problems), "; ".join(each.unsealed for each in problems))
+
+
+def without_values(text: str) -> str:
+    """Remove the texts in quotes and the numbers from a reader's message, except for places in a file and sizes."""
+    message = text.removesuffix(_MARKS)
+    return _NUMBER.sub("…", _QUOTED.sub("'…'", message)) + text[len(message) :]
