@@ -49,9 +49,9 @@ class SecureSum:
         self.sent: list[tuple[str, Send]] = []
         """(sender, command) of every message."""
         self.cpu_s: dict[str, float] = defaultdict(float)
-        backend: Any = SimpleNamespace(untrained=buffers)
+        self.backend: Any = SimpleNamespace(untrained=buffers, examples=None)
         rows = {row.name: row for row in OPS}
-        self.run_op: Callable[..., OpResult] = lambda op, task, inputs, numbers: run_plain(backend, rows[op], task, inputs, numbers)
+        self.run_op: Callable[..., OpResult] = lambda op, task, inputs, numbers: run_plain(self.backend, rows[op], task, inputs, numbers)
 
     def stored(self, value: Any) -> Handle:
         self.values[handle := Handle(str(len(self.values)))] = value

@@ -75,7 +75,7 @@ from fog_sim.campaign.moving_rows import CodedRowBook, RowBook
 from fog_sim.campaign.oracles import JointBook, RingBook, StarBook, TreeBook, Verdict
 from fog_sim.campaign.paused import LostPause
 from fog_sim.campaign.personal import PersonalBook, PersonalBufferBook
-from fog_sim.campaign.private import PrivacyBook
+from fog_sim.campaign.private import FewEvaluate, PrivacyBook
 from fog_sim.campaign.sampled import unlike_the_draw
 from fog_sim.campaign.shared import SharedBook
 from fog_sim.campaign.sites import SiteBook
@@ -351,6 +351,7 @@ HURRIED: Final = {"stragglers": {"quorum": 0.6}, "method": FEDOPT["method"], "co
 SECURE: Final = (
     SECURE_STAR,
     replace(SECURE_STAR, name="secure-quorum", job=SECURE_STAR.job | HURRIED, nodes=(*uniform(7), CLOUD_2), slots=7),
+    replace(SECURE_STAR, name="secure-few-evaluate", job=SECURE_STAR.job | HURRIED, nodes=(*uniform(7), CLOUD_2), slots=7, book=FewEvaluate),
     SECURE_TREE,
     replace(
         SECURE_TREE,

@@ -2,6 +2,7 @@
 
 - No mask hides two inputs, no two sums of one round can be opened, and no node gives both shares of another.
 - A node's answer is on its disk before it leaves, and a masked sum has a replica before shares are given for it.
+- No sum that can be opened has a metric of fewer than 3 nodes.
 - Each sum that is opened is the mean of the updates of the nodes that it names.
 - Each ledger has an entry for every training of its node, and stays within the job's ε. No noise is used twice.
 """
@@ -18,8 +19,10 @@ from fog_common.privacy.ledger import spent
 from fog_common.runtime.checkpoints import Record
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
+from fog_learning.job.privacy import SMALLEST_GROUP
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.secure.messages import Attempt, KeyOffer, MaskRequest, RevealedShares, ShareRequest, threshold
+from fog_learning.protocols.secure.ops.encoding import metric_names
 from fog_learning.protocols.secure.ops.member import load, saved_update
 from fog_sim.campaign.oracles import Verdict
 from fog_sim.campaign.vectors import TOLERANCE, VectorBook
@@ -39,6 +42,8 @@ class PrivacyBook(VectorBook):
         self._thresholds: dict[tuple[int, Attempt], int] = {}
         self._masked: dict[bytes, tuple[bytes, Array]] = {}
         """A member's mask key -> (the bytes that it sent, the change in them)."""
+        self._metrics: dict[bytes, set[str]] = {}
+        """A member's mask key -> the metrics to which its masked update adds a value."""
         self._given: dict[tuple[int, bytes], bytes] = {}
         """(holder, the owner's mask key) -> share"""
         self._helpers: dict[tuple[Attempt, tuple[int, ...]], set[int]] = defaultdict(set)
@@ -116,6 +121,8 @@ class PrivacyBook(VectorBook):
             sent = self.encode(outputs["masked"])
             self._require(saved.held and saved_update(inputs["log"]) == sent, f"{who} sends masked bytes that it has not saved")
             self._require(self._masked.setdefault(self._keys[slot, attempt], (sent, _change(inputs, inputs)))[0] == sent, f"{who} uses a mask twice")
+            if self._keys[slot, attempt] not in self._metrics:
+                self._metrics[self._keys[slot, attempt]] = set(metric_names(inputs["argument"][1])) & set(request.scale.metrics)
         elif isinstance(answer, RevealedShares):
             self._require(saved.revealed == answer, f"{who} gives shares without saving its answer")
             for owner, share in answer.shares.items():
@@ -127,6 +134,9 @@ class PrivacyBook(VectorBook):
             helpers.add(slot)
             for owner in request.counted if len(helpers) >= self._thresholds[slot, attempt] else ():
                 self._require(self._opened.setdefault((attempt[0], owner), total) == total, f"two sums of round {attempt[0]} can be opened")
+            contributors = Counter(name for owner in request.counted for name in self._metrics[self._keys[owner, attempt]])
+            for name, count in contributors.items():
+                self._require(count >= SMALLEST_GROUP, f"round {attempt[0]}: a sum with {name} of {count} node(s) can be opened")
 
     def _is_replicated(self, head: str, key: bytes) -> bool:
         """Whether two disks have held a checkpoint of the head with this key."""
@@ -142,6 +152,15 @@ class PrivacyBook(VectorBook):
                 before(node, record, replica)
 
         world.on_saved = on_saved
+
+
+class FewEvaluate(PrivacyBook):
+    """Only three slots hold rows out, so the loss of one at any step must hide their metrics."""
+
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+        if op == "evaluate_local" and int(numbers["slot"]) >= SMALLEST_GROUP:
+            return {}, {}
+        return super().run(op, task, inputs, numbers)
 
 
 def _change(new: Mapping[str, Any], old: Mapping[str, Any]) -> Array:

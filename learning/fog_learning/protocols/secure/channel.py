@@ -15,7 +15,6 @@ from typing import Final, Literal
 from msgspec import Struct, field
 
 from fog_common.runtime.machine import Command, Delivered, Event, Failed, Handle, Measure, OpNumbers, Ran, Ref, Run, RunOn, Save, Send, Waiting
-from fog_common.wire.types import FEW
 from fog_learning.job.privacy import LARGEST_GROUP, SMALLEST_GROUP
 from fog_learning.protocols.rounds.closing import Closing
 from fog_learning.protocols.rounds.train_metrics import LOSS
@@ -37,6 +36,7 @@ from fog_learning.protocols.secure.messages import (
     ShareRequest,
     UnmaskRequest,
 )
+from fog_learning.protocols.secure.metric_choice import TRAINING, Contributor, safe_metrics
 
 CUT: Final = "train_cut_values"
 """Among the metrics of a round in which changes exceeded `bound`: how many did."""
@@ -75,8 +75,15 @@ class Member(Struct):
     examples: int
     live: bool = True
     offer: KeyOffer | None = None
+    """Until the set is named."""
     shares: dict[int, bytes] = field(default_factory=dict)
     group: int = 0
+
+    def contributor(self, summed: Collection[str] | None) -> Contributor:
+        """summed: the metrics that the sum holds; None: all."""
+        assert self.offer is not None
+        names = frozenset(name for name in self.offer.metrics if self.examples or not name.startswith(TRAINING))
+        return Contributor(names if summed is None else names.intersection(summed), frozenset(self.offer.classes))
 
 
 class SecureServerChannel(Struct):
@@ -269,7 +276,8 @@ class SecureServerChannel(Struct):
         return [Send(task, request) for task, request in requests.items()]
 
     def _form_groups(self, now: float) -> list[Command]:
-        """Deal the members out in turn, so that the loss of one site takes a few from each group."""
+        """Deal the members out in turn, so that the loss of one site takes a few from each group, and each gets its part of those that evaluate."""
+        self.members = dict(sorted(self.members.items(), key=lambda item: not item[1].contributor(None).evaluates))
         offers = {task: member.offer for task, member in self.members.items() if member.offer is not None}
         self.model = Counter(offer.model for offer in offers.values()).most_common(1)[0][0]
         if others := [task for task, offer in offers.items() if offer.model != self.model]:
@@ -283,10 +291,8 @@ class SecureServerChannel(Struct):
         return self._ask("shares", {task: ShareRequest(self.attempt, self.groups[member.group].keys) for task, member in self.members.items()}, now)
 
     def _pass_shares(self, now: float) -> list[Command]:
-        """Leave out metrics that too few members have, because their sums would hide nothing."""
         by_slot = {member.slot: member for member in self.members.values()}
-        reports = Counter(name for member in by_slot.values() if member.offer for name in sorted({*member.offer.metrics}))
-        metrics = tuple(name for name, count in reports.most_common(FEW) if count >= SMALLEST_GROUP)
+        metrics = safe_metrics(self._contributors(None))
         self.scale = Scale(len(by_slot), max(1, sum(member.examples for member in by_slot.values())), metrics)
         for group in self.groups:
             group.sharing = tuple(each.slot for each in group.keys if each.slot in by_slot)
@@ -295,10 +301,36 @@ class SecureServerChannel(Struct):
             for task, member in self.members.items()
         }
         for member in by_slot.values():
-            member.offer, member.shares = None, {}
+            member.shares = {}
         return self._ask("updates", requests, now)
 
+    def _contributors(self, summed: Collection[str] | None) -> list[list[Contributor]]:
+        groups: list[list[Contributor]] = [[] for _ in self.groups]
+        for member in self.members.values():
+            groups[member.group].append(member.contributor(summed))
+        return groups
+
+    def _hides_metrics(self) -> bool:
+        """Whether each metric in the masked sum still has enough contributors after the drop-outs."""
+        assert self.scale is not None
+        if any(member.offer is None for member in self.members.values()):  # the state of a version that did not keep them
+            return False
+        groups = self._contributors(frozenset(self.scale.metrics))
+        return {name for group in groups for member in group for name in member.metrics} == set(safe_metrics(groups))
+
+    def _restart(self, now: float) -> list[Command]:
+        """Begin anew among those that have sent their updates. No share was revealed, so these masked updates stay masked for ever."""
+        ready = {task: (member.slot, member.examples) for task, member in self.members.items() if member.live}
+        dropped, (number, view, incarnation, _) = self.dropped, self.attempt
+        requests = self.close(number, (view, incarnation), self.label, ready, now)
+        self.dropped = dropped
+        return requests
+
     def _name_set(self, now: float) -> list[Command]:
+        if not self._hides_metrics():
+            return self._restart(now)
+        for member in self.members.values():
+            member.offer = None
         slots = {member.slot for member in self.members.values()}
         for group in self.groups:
             group.counted = tuple(slot for slot in group.sharing if slot in slots)

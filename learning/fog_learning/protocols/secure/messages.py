@@ -61,6 +61,8 @@ class KeyOffer(Struct, frozen=True, tag=True):
     """Those that the member has."""
     model: Word
     """Digest of the weights from which it trained."""
+    classes: Annotated[tuple[Whole, ...], Meta(max_length=FEW)] = ()
+    """With counts by class among its metrics: the classes of its training rows, if its node has announced them to the coordinator anyway."""
 
 
 class ShareRequest(Struct, frozen=True, tag=True):

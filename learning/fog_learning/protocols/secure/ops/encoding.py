@@ -23,13 +23,14 @@ from fog_learning.core.evaluation_sums import EXAMPLES, TARGET, VARIANCE, credib
 from fog_learning.privacy.noise import BLOCK
 from fog_learning.protocols.secure.channel import CUT
 from fog_learning.protocols.secure.messages import Metrics, OwnUpdate, Scale
+from fog_learning.protocols.secure.metric_choice import EVALUATION, TRAINING
 
 VALUES, BUFFERS, METRICS = "values", "buffers", "metrics"
 VECTORS: Final = (VALUES, BUFFERS)
 BUFFER_BOUND, BUFFER_STEP = 2.0**34, 2.0**-28
 SUM_BITS, COUNT_BITS, SUM_UNIT = 352, 48, 2**96
-TRAINING, EVALUATION, ROWS, MEMBERS = "t:", "e:", "n:", "members"
-"""Prefixes of the digits for a sum in training or evaluation and for the rows behind it, and the digit that counts the members."""
+ROWS, MEMBERS = "n:", "members"
+"""The prefix of the digits for the rows behind a sum, and the digit that counts the members."""
 TABLES: Final = {
     "confusion": [f"{COUNT}confusion/{true}/{said}" for true in range(MATRIX_CLASSES) for said in range(MATRIX_CLASSES)],
     "classes": [f"{COUNT}{kind}/{number}" for kind in ClassTotals._fields for number in range(MOST_CLASSES)],
@@ -39,10 +40,9 @@ TABLES: Final = {
 _TABLE_OF: Final = {name: table for table, names in TABLES.items() for name in names}
 
 
-def metric_names(metrics: Metrics) -> tuple[str, ...]:
-    """Return what a member announces of its metrics."""
-    evaluation = metrics.evaluation if metrics.evaluation.get(EXAMPLES) else {}
-    return tuple(sorted({*(TRAINING + name for name in metrics.training), *(_TABLE_OF.get(name, EVALUATION + name) for name in evaluation)}))
+def metric_names(update: OwnUpdate) -> tuple[str, ...]:
+    """Return what a member announces: exactly the metrics to which it adds a value."""
+    return tuple(sorted({_TABLE_OF.get(digit, digit) for digit in _sums(update) if not digit.startswith(ROWS)}))
 
 
 def add_whole(number: Array, other: int) -> None:
@@ -123,14 +123,15 @@ def _is_mean(digit: str) -> bool:
 def _sums(update: OwnUpdate) -> dict[str, int]:
     """A variance travels as the mean square, which adds up over nodes."""
     digits, metrics = {}, update.metrics
+    held_out = metrics.evaluation.get(EXAMPLES, 0.0)
     for prefix, numbers, rows in (
         (TRAINING, metrics.training, update.examples),
-        (EVALUATION, metrics.evaluation, int(metrics.evaluation.get(EXAMPLES, 0))),
+        (EVALUATION, metrics.evaluation, int(held_out) if credible(held_out) else 0),
     ):
-        exact = {name: Fraction(value) for name, value in numbers.items() if credible(value)}
+        exact = {name: Fraction(value) for name, value in numbers.items() if rows > 0 and credible(value)}
         for name, value in exact.items():
             if name in _TABLE_OF:
-                digits[name] = int(value)
+                digits[name] = round(value)
                 continue
             square = exact.get(name.replace(VARIANCE, TARGET), 0) ** 2 if name.startswith(VARIANCE) else 0
             digits[prefix + name] = round((value + square) * (rows if _is_mean(prefix + name) else 1) * SUM_UNIT)

@@ -7,7 +7,7 @@ it the masked update.
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import msgspec
 import numpy as np
@@ -19,9 +19,11 @@ from msgspec.structs import replace
 from fog_common.errors import OpError
 from fog_common.runtime.task_log import TaskLog
 from fog_common.sealing.cipher import NONCE_BYTES
+from fog_common.wire.inputs import ExampleSet
 from fog_learning.core.array_backend import ArrayBackend
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult
+from fog_learning.core.class_counts import MOST_CLASSES
 from fog_learning.core.op import Arguments
 from fog_learning.job.privacy import SMALLEST_GROUP
 from fog_learning.privacy.secrets import NodeSecrets
@@ -40,6 +42,7 @@ from fog_learning.protocols.secure.messages import (
     UnmaskRequest,
     threshold,
 )
+from fog_learning.protocols.secure.metric_choice import CLASS_TABLES
 from fog_learning.protocols.secure.ops import shamir
 from fog_learning.protocols.secure.ops.encoding import Encoding, metric_names
 from fog_learning.protocols.secure.ops.masks import GroupKeys, public_key
@@ -51,6 +54,13 @@ REOPENED: Final = (
     "it has already helped to unmask round {}, and a second sum could reveal an update. "
     "The newest checkpoint of {} and its replica were both lost; submit the job again"
 )
+
+
+class MemberBackend(ArrayBackend, Protocol):
+    @property
+    def examples(self) -> ExampleSet | None:
+        """What the node tells the coordinator of its rows."""
+        ...
 
 
 class Vault(Struct, frozen=True):
@@ -72,7 +82,7 @@ class Vault(Struct, frozen=True):
     revealed: RevealedShares | None = None
 
 
-def answer_head(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+def answer_head(backend: MemberBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """result: the answer to a request, or `masked` for a MaskRequest. argument: (request, the OwnUpdate or None). weights, like: of that update.
 
     OpError for a request that would make the member break the protocol.
@@ -85,7 +95,7 @@ def answer_head(backend: ArrayBackend, task: str, inputs: dict[str, Any], number
     match request:
         case KeyRequest():
             if (head, request.attempt) != (vault.head, vault.attempt):
-                vault = _with_keys(Vault(head, request.attempt, vault.opened), int(numbers["slot"]), update, secrets)
+                vault = _with_keys(Vault(head, request.attempt, vault.opened), int(numbers["slot"]), update, backend.examples, secrets)
             outputs = {"result": vault.offer}
         case ShareRequest():
             vault = vault if vault.sealed else _with_shares(vault, request, secrets)
@@ -137,7 +147,8 @@ def _refusal(vault: Vault, head: str, request: Request, update: OwnUpdate | None
     if (head, attempt) == (vault.head, vault.attempt):
         if vault.offer is None:  # it has revealed its shares, so any other request is a late copy
             return None if isinstance(request, UnmaskRequest) else Declined(attempt, "busy", "it is past this step")
-        fits = has_update and update is not None and update.model == vault.offer.model
+        # after a crash, the update may be another one than that whose metrics the head has counted
+        fits = has_update and update is not None and (update.model, metric_names(update)) == (vault.offer.model, vault.offer.metrics)
         return lost if isinstance(request, MaskRequest) and not (vault.held or fits) else None
     if not isinstance(request, KeyRequest):
         return lost
@@ -152,12 +163,15 @@ def _statement(job: str, attempt: Attempt, keys: MemberKeys) -> bytes:
     return b"foglearn keys for secure aggregation: " + msgspec.msgpack.encode((job, attempt, keys.slot, keys.mask_key, keys.share_key, keys.aes))
 
 
-def _with_keys(vault: Vault, slot: int, update: OwnUpdate, secrets: NodeSecrets) -> Vault:
+def _with_keys(vault: Vault, slot: int, update: OwnUpdate, examples: ExampleSet | None, secrets: NodeSecrets) -> Vault:
     mask_secret, share_secret, seed = (shamir.new_secret(secrets.random) for _ in range(3))
     keys = MemberKeys(slot, public_key(mask_secret), public_key(share_secret), secrets.aes)
     if secrets.keys is not None:
         keys = replace(keys, certificate=secrets.keys.certificate, signature=secrets.keys.sign(_statement(secrets.job, vault.attempt, keys)))
-    offer = KeyOffer(vault.attempt, keys, metric_names(update.metrics), update.model)
+    metrics = metric_names(update)
+    class_counts = examples.counts.get(slot, ()) if examples is not None and CLASS_TABLES.intersection(metrics) else ()
+    classes = tuple(label for label, count in enumerate(class_counts[:MOST_CLASSES]) if count)
+    offer = KeyOffer(vault.attempt, keys, metrics, update.model, classes)
     return replace(vault, offer=offer, mask_secret=mask_secret, share_secret=share_secret, seed=seed)
 
 
