@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
+from fog_common.privacy.error_bar import error_bar_text
 from fog_common.wire.api.jobs import JobStatus, RoundShown
 from fog_common.wire.api.states import ENDED, RUNNING
 from fog_common.wire.text import printable
@@ -51,7 +52,8 @@ class Reporter:
             self.last_round = entry.round
             if callable(self._progress):
                 self._progress(_record(entry, {}, self._costs))
-            values = [f"{figure.name} {value:.4g}" for figure in status.headline if (value := entry.numbers.get(figure.name)) is not None]
+            names = [figure.name for figure in status.headline if entry.numbers.get(figure.name) is not None]
+            values = [f"{name} {entry.numbers[name]:.4g}{error_bar_text(name, entry.numbers)}" for name in names]
             self.note(f"{status.job}: " + ", ".join([f"round {entry.round} of {status.rounds}", *values]))
         if status.state not in (self._state, RUNNING, *ENDED):
             self.note(f"{status.job}: {status.line}")

@@ -24,7 +24,8 @@ class Charge(NamedTuple):
 
 
 @lru_cache(maxsize=4096)
-def _rdp(sigma: float, rate: float, order: int) -> float:
+def step_rdp(sigma: float, rate: float, order: int) -> float:
+    """Return the RDP of one step at this order."""
     if rate >= 1.0:
         return order / (2 * sigma**2)
     terms = [
@@ -44,7 +45,7 @@ def epsilon(charges: Iterable[Charge], delta: float) -> float:
         return 0.0
     best = inf
     for order in ORDERS:
-        rdp = fsum(count * _rdp(sigma, rate, order) for (sigma, rate), count in steps.items())
+        rdp = fsum(count * step_rdp(sigma, rate, order) for (sigma, rate), count in steps.items())
         floor = rdp + log1p(-1 / order) - log(order) / (order - 1)
         if floor > best:  # it only grows with the order
             break
@@ -53,10 +54,10 @@ def epsilon(charges: Iterable[Charge], delta: float) -> float:
 
 
 @lru_cache(maxsize=256)
-def noise_multiplier(target: float, delta: float, rate: float, steps: int) -> float:
-    """Return the smallest σ, to six digits, with which so many steps stay within (target, delta)."""
+def noise_multiplier(target: float, delta: float, rate: float, steps: int, others: tuple[Charge, ...] = ()) -> float:
+    """Return the smallest σ, to six digits, with which so many steps and the `others` together stay within (target, delta)."""
     low, high = 1e-3, 1e9
     while high > low * (1 + 1e-6):
         middle = sqrt(low * high) if high < 1e9 else min(4 * low, sqrt(low * high))  # from below, where few orders count
-        low, high = (low, middle) if epsilon([Charge(middle, rate, steps)], delta) <= target else (middle, high)
+        low, high = (low, middle) if epsilon([Charge(middle, rate, steps), *others], delta) <= target else (middle, high)
     return high

@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
-from typing import Annotated, Final, Protocol
+from typing import Annotated, Final, Literal, Protocol
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -25,24 +25,32 @@ from fog_common.wire.types import FEW, LARGEST, Whole
 
 HEADER: Final = {"foglearn_ledger": 1}
 
+Purpose = Literal["training", "evaluation", "final_evaluation"]
 
-class Entry(Struct, frozen=True):
-    """One training."""
+
+class Entry(Struct, frozen=True, omit_defaults=True):
+    """One training or evaluation."""
 
     job: str
     """Its name and the time of its submission."""
     round: Whole
+    """0 for an evaluation."""
     unit: Unit
     sigma: Annotated[float, Meta(ge=1e-3, le=1e9)]
     rate: Annotated[float, Meta(gt=0, le=1)]
     steps: Annotated[int, Meta(ge=1, le=LARGEST)]
+    purpose: Purpose = "training"
+
+    @property
+    def charge(self) -> Charge:
+        return Charge(self.sigma, self.rate, self.steps)
 
 
 _decoder: Final = msgspec.json.Decoder(Entry)
 
 
 def spent(entries: Iterable[Entry], delta: float) -> float:
-    return epsilon((Charge(each.sigma, each.rate, each.steps) for each in entries), delta)
+    return epsilon((each.charge for each in entries), delta)
 
 
 class Ledgers(Protocol):

@@ -6,6 +6,7 @@ from typing import Final
 
 import msgspec
 
+from fog_common.privacy.error_bar import metric_names
 from fog_common.wire.api.fleet import PlaneBytes, Top, TopJob, TopNode
 from fog_coordinator.api import status
 from fog_coordinator.api.sources import extremes
@@ -53,9 +54,10 @@ def _job(core: Core, now: float, job: Job) -> TopJob:
     history, sent = core.book[job.id].history, job.sent()
     rounds = [history.rounds[number].record.numbers for number in sorted(history.rounds)[-ROUNDS:]]
     summary = status.summary(core, now, job)
+    names = metric_names((figure.name for figure in summary.headline), history.names)
     return TopJob(
         **msgspec.structs.asdict(summary),
-        recent={figure.name: tuple(numbers.get(figure.name) for numbers in rounds) for figure in summary.headline},
+        recent={name: tuple(numbers.get(name) for numbers in rounds) for name in names},
         bytes=PlaneBytes(up=sent.up, down=sent.down, d2d=sent.d2d, cast=sent.cast),
         energy_j=energy(job),
         budgets=tuple(use.body() for use in status.uses(core, job, now)),

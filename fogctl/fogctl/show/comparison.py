@@ -8,7 +8,7 @@ from typing import Any
 from msgspec import Struct
 
 from fog_common.wire.api.jobs import Energy, Figure, JobStatus, RoundShown
-from fogctl.show.output import duration, figure_text, label, listing, literal, size
+from fogctl.show.output import duration, figure_text, label, listing, literal, metric_text, size
 from fogctl.show.usage import joules_text, marked
 
 
@@ -107,7 +107,7 @@ def comparison_lines(comparison: JobComparison) -> list[str]:
             "energy of training",
             *("-" if job.energy_j.value is None else f"{joules_text(job.energy_j.value)} ({job.energy_j.source})" for job in jobs),
         ),
-        *((f"last {label(figure)}", *(figure_text(job.last.get(figure.name), figure.unit) for job in jobs)) for figure in comparison.headline),
+        *((f"last {label(figure)}", *(metric_text(job.last, figure) for job in jobs)) for figure in comparison.headline),
     ]
     if by is not None:
         rows += [

@@ -8,9 +8,10 @@ import re
 from itertools import islice
 from typing import Final
 
+from fog_common.privacy.error_bar import ERROR_BAR
 from fog_common.wire.api.jobs import Figure, JobStatus, RoundShown
 from fog_learning.core.class_counts import RESERVED
-from fogctl.show.output import duration, figure_text, label, listing, size
+from fogctl.show.output import duration, error_bar_rows, label, listing, metric_text, size
 from fogctl.show.usage import joules_text, marked
 
 PLAIN_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_]*")
@@ -36,7 +37,7 @@ def unnamed_figures(status: JobStatus) -> list[Figure]:
     if "learner" not in status.spec:
         return []
     titles = {"rated_loss": "evaluation loss"}
-    shown = {figure.name for figure in status.headline} | (RESERVED - titles.keys())
+    shown = {figure.name for figure in status.headline} | (RESERVED - titles.keys()) | {ERROR_BAR}
     names = (name for name in status.metrics if name not in shown and PLAIN_NAME.fullmatch(name))
     return [Figure(name=name, title=titles.get(name, name)) for name in islice(names, MOST_NUMBERS)]
 
@@ -74,7 +75,7 @@ def history_lines(status: JobStatus) -> list[str]:
     rows = [
         (
             str(entry.round),
-            *(figure_text(entry.numbers.get(figure.name), figure.unit) for figure in figures),
+            *(metric_text(entry.numbers, figure) for figure in figures),
             str(entry.updates),
             *(
                 marked(entry, text)
@@ -88,6 +89,7 @@ def history_lines(status: JobStatus) -> list[str]:
         columns = (*columns, "evaluated")
         rows = [(*row, _evaluated(entry)) for row, entry in zip(rows, status.history, strict=True)]
     notes = [f"energy counts training only ({status.energy_j.source})"] if status.energy_j.source else []
+    notes += map(": ".join, error_bar_rows(status.metrics))
     notes += [SPREAD] if any(entry.counted == "spread" for entry in status.history) else []
     return [*listing(columns, rows, ("energy so far", "bytes so far", "updates")), *notes, *([ONE_PEER] if single else [])]
 

@@ -10,12 +10,13 @@ import shutil
 import sys
 import time
 import traceback
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
+from fog_common.privacy.error_bar import ERROR_BAR, MEANING, error_bar_text
 from fog_common.program import envelope, streams
 from fog_common.wire.api.jobs import Figure, JobSummary
 from fog_common.wire.api.shown import shown
@@ -159,6 +160,21 @@ def figure_text(value: float | None, unit: str) -> str:
     if value is None or not unit:
         return number(value)
     return size(value) if unit == "B" else duration(value) if unit == "s" else f"{value:.4g} {unit}"
+
+
+def metric_text(metrics: Mapping[str, float | None], figure: Figure) -> str:
+    """One of these metrics as `figure_text` gives it, with its error bar if it has one: '0.9125 ± 0.0080'."""
+    return figure_text(metrics.get(figure.name), figure.unit) + error_bar_text(figure.name, metrics)
+
+
+def named_metrics(metrics: Mapping[str, float]) -> list[str]:
+    """Each metric after its name: 'accuracy 0.9125 ± 0.0080'."""
+    return [f"{name} {number(value)}{error_bar_text(name, metrics)}" for name, value in metrics.items() if name != ERROR_BAR]
+
+
+def error_bar_rows(metrics: Mapping[str, float]) -> list[tuple[str, str]]:
+    """The row of a table that explains the error bar among these metrics; [] without one."""
+    return [("error bar", MEANING)] if ERROR_BAR in metrics else []
 
 
 def label(figure: Figure) -> str:

@@ -29,11 +29,12 @@ def slot_lines(status: JobStatus) -> list[str]:
     cells = [_cells(status, slot) for slot in status.slots]
     columns = [name for name in cells[0] if any(row[name] is not None for row in cells)]
     rows = [["-" if row[name] is None else str(row[name]) for name in columns] for row in cells]
-    notes = (
-        []
-        if "of round" in columns or "slot" in columns
-        else ["no node has evaluated the model on its own data; set `evaluation.where: federated` (see `fogctl docs manage-jobs`)"]
-    )
+    if "of round" in columns or "slot" in columns:
+        notes = []
+    elif status.privacy and status.privacy.unit:
+        notes = ["a job with privacy.dp shows no accuracy of a single node"]
+    else:
+        notes = ["no node has evaluated the model on its own data; set `evaluation.where: federated` (see `fogctl docs manage-jobs`)"]
     return [*listing(columns, rows, ("of round", "not chosen", "rows")), *notes, *_adapted_lines(status)]
 
 

@@ -12,7 +12,7 @@ from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelDetails, ModelRow, ModelVersion
 from fog_common.wire.serving import Export, Signature, TensorSpec
 from fog_learning.data.served_columns import column_order, some_names
-from fogctl.show.output import aligned, listing, moment, number, size
+from fogctl.show.output import aligned, error_bar_rows, listing, moment, named_metrics, number, size
 
 COLUMNS: Final = ("model", "tags", "from", "result", "size", "exports", "used by", "created", "digest")
 NAMES_SHOWN: Final = 12
@@ -26,7 +26,7 @@ def version_cells(row: ModelRow) -> tuple[str, ...]:
         row.model,
         ",".join(row.tags) or "-",
         f"job {row.job}" if row.job else "module" if row.format == "py" else "push",
-        next((f"{name} {number(value)}" for name, value in row.metrics.items()), "-"),
+        next(iter(named_metrics(row.metrics)), "-"),
         size(row.source.size_bytes),
         ",".join(row.exports) or "-",
         ", ".join(use.job or use.model for use in row.uses) or "-",
@@ -66,7 +66,8 @@ def _facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
         yield "key", version.module.key or "none: it is unsigned"
     yield "module", module.title if (module := version.trained_module) is not None else ""
     yield "data", version.data
-    yield "metrics", ", ".join(f"{name} {number(value)}" for name, value in version.metrics.items())
+    yield "metrics", ", ".join(named_metrics(version.metrics))
+    yield from error_bar_rows(version.metrics)
     if version.card is not None:
         yield from _card_facts(version.card)
     if (export := next(iter(version.exports.values()), None)) is not None:

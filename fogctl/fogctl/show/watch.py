@@ -20,7 +20,7 @@ from fogctl.show.classes import class_lines
 from fogctl.show.heat_map import heat_map_lines
 from fogctl.show.history import ONE_PEER, unnamed_figures
 from fogctl.show.links import link_rows, transfer_lines
-from fogctl.show.output import Output, aligned, duration, figure_text, label, listing, size, step_time, visible, write
+from fogctl.show.output import Output, aligned, duration, error_bar_rows, label, listing, metric_text, size, step_time, visible, write
 from fogctl.show.row_movement import moved_rows
 from fogctl.show.servers import server_lines
 from fogctl.show.slots import adaptation_rows, evaluated_text, node_rows, participation_rows, peer_rows
@@ -145,7 +145,7 @@ class Watch:
         for column in ("round", *map(label, status.headline[:COLUMNS_SHOWN]), "updates", "bytes so far", "time so far"):
             table.add_column(column, justify="right")
         for entry in [*self._history[-self.rounds_shown :], *self._pending][-self.rounds_shown :]:
-            figures = (figure_text(entry.numbers.get(figure.name), figure.unit) for figure in status.headline[:COLUMNS_SHOWN])
+            figures = (metric_text(entry.numbers, figure) for figure in status.headline[:COLUMNS_SHOWN])
             table.add_row(str(entry.round), *figures, str(entry.updates), bytes_so_far(entry), duration(entry.wall_s))
         parts: list[RenderableType] = [head]
         if table.rows:
@@ -167,8 +167,9 @@ class Watch:
 def learning_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:
     """The rows of `summary` that say how good the model is."""
     unnamed = [] if status.spec.get("learner", {}).get("metrics") else unnamed_figures(status)
-    known = [(figure, status.metrics.get(figure.name)) for figure in (*status.headline, *unnamed)]
-    rows = [(figure.title, figure_text(value, figure.unit)) for figure, value in known if value is not None]
+    known = [figure for figure in (*status.headline, *unnamed) if status.metrics.get(figure.name) is not None]
+    rows = [(figure.title, metric_text(status.metrics, figure)) for figure in known]
+    rows += error_bar_rows(status.metrics)
     return [*rows, *peer_rows(status), *node_rows(status), *source_rows(status.sources, status.headline, details), *adaptation_rows(status)]
 
 
@@ -286,8 +287,7 @@ def _task_state(task: TaskShown, status: JobStatus) -> str:
 
 
 def _round_line(entry: RoundShown, status: JobStatus) -> str:
-    known = [(figure, entry.numbers.get(figure.name)) for figure in status.headline]
-    figures = [f"{label(figure)} {figure_text(value, figure.unit)}" for figure, value in known if value is not None]
+    figures = [f"{label(figure)} {metric_text(entry.numbers, figure)}" for figure in status.headline if entry.numbers.get(figure.name) is not None]
     figures += [f"(evaluated {evaluated_text(entry)})"] if entry.evaluated_peer else []
     return "  ".join(
         [f"round {entry.round}/{status.rounds}", *figures, f"{entry.updates} updates", f"so far {bytes_so_far(entry)}, {duration(entry.wall_s)}"]

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from fog_common.errors import ConfigError
+from fog_common.privacy.error_bar import metric_names
 from fog_common.program.extras import require_extra
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.shown import shown
@@ -223,7 +224,7 @@ def broker_lines(counts: dict[str, dict[str, int]]) -> list[str]:
 
 def summary(status: JobStatus, broker: str, nodes: int) -> dict[str, Any]:
     """Data of `fogctl demo --json` and `fogctl sim --json`, whose shape is stable, from a job's STATUS."""
-    names = [figure.name for figure in status.headline]
+    names = metric_names((figure.name for figure in status.headline), status.metrics)
     fields = ("wall_s", "bytes", "joules", "round_bytes", "round_joules", "counted")
     history = [
         {"round": entry.round, **{name: entry.numbers.get(name) for name in names}, **{name: getattr(entry, name) for name in fields}}

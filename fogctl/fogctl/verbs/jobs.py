@@ -16,7 +16,7 @@ from fog_common.wire.api.verbs import CancelJob, ListJobs, PauseJob, ReadJob, Re
 from fogctl.completion import job_names
 from fogctl.jobfile import NameOption, SetOption, read_spec
 from fogctl.session import Session, command
-from fogctl.show.output import duration, number, rounds_text, write_note
+from fogctl.show.output import duration, error_bar_rows, named_metrics, rounds_text, write_note
 from fogctl.verbs.key import KeyOption
 
 if TYPE_CHECKING:
@@ -227,8 +227,9 @@ def result(
 
     with session.client() as client:
         written = fetch(client, job, out.expanduser(), round_)
-    figures = ", ".join(f"{name} {number(value)}" for name, value in sorted(written["numbers"].items()))
-    session.out.result(written, [f"{job}: {figures or 'no metrics'}", *class_lines(written.get("class_metrics")), *written_lines(written)])
+    figures = ", ".join(named_metrics(dict(sorted(written["numbers"].items()))))
+    notes = [*map(": ".join, error_bar_rows(written["numbers"])), *class_lines(written.get("class_metrics"))]
+    session.out.result(written, [f"{job}: {figures or 'no metrics'}", *notes, *written_lines(written)])
 
 
 @command(app, "plot")

@@ -14,12 +14,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
+from fog_common.privacy.error_bar import metric_names
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.shown import shown
 from fog_learning.job.sections import MAX_NODES
 from fogctl.jobfile import AllowOption, NameOption, SetOption, read_spec
 from fogctl.session import Session, command
-from fogctl.show.output import aligned, duration, figure_text, label, listing, size
+from fogctl.show.output import aligned, duration, figure_text, label, listing, metric_text, size
 from fogctl.show.progress import ProgressView
 from fogctl.show.radio import radio_cells, radio_data, radio_lines
 from fogctl.stopping import stoppable
@@ -236,7 +237,8 @@ def _local(setting: SimSetting, world: Simulation, status: JobStatus, real_s: fl
     from fogctl.show.heat_map import heat_map_lines
     from fogctl.show.watch import learning_rows
 
-    data: dict[str, Any] = {"job": status.job, **{figure.name: status.metrics.get(figure.name) for figure in status.headline}}
+    names = metric_names((figure.name for figure in status.headline), status.metrics)
+    data: dict[str, Any] = {"job": status.job, **{name: status.metrics.get(name) for name in names}}
     data |= {"rounds": status.round, "nodes": len(world.nodes) - 1, "local": True, "real_s": round(real_s, 3), "job_seed": setting.spec["seed"]}
     data["history"] = [{"round": entry.round, **entry.numbers} for entry in status.history]
     data |= {"class_metrics": shown(status.class_metrics)} if status.class_metrics else {}
@@ -246,7 +248,7 @@ def _local(setting: SimSetting, world: Simulation, status: JobStatus, real_s: fl
 
 
 def _learning_cells(status: JobStatus) -> dict[str, str]:
-    cells = {label(figure): figure_text(status.metrics.get(figure.name), figure.unit) for figure in status.headline}
+    cells = {label(figure): metric_text(status.metrics, figure) for figure in status.headline}
     return cells | ({"worst node": figure_text(status.by_node.worst, status.headline[0].unit)} if status.by_node else {})
 
 

@@ -15,7 +15,7 @@ from fog_common.wire.api.states import FAILED, OFFLINE, ONLINE, RUNNING, UNKNOWN
 from fog_common.wire.api.verbs import ReadTop
 from fogctl.session import Session, command
 from fogctl.show.layout import PROSE, wrapped
-from fogctl.show.output import figure_text, label, listing, rounds_text, screen_width, size, state_text, visible
+from fogctl.show.output import label, listing, metric_text, rounds_text, screen_width, size, state_text, visible
 from fogctl.show.servers import server_lines
 from fogctl.show.sources import extremes_text
 from fogctl.show.usage import joules_text
@@ -172,7 +172,7 @@ def node_row(node: TopNode) -> tuple[str, ...]:
 def job_row(job: TopJob, rates: Rates) -> tuple[str, ...]:
     figure = job.headline[0] if job.headline else None
     values = job.recent.get(figure.name, ()) if figure is not None else ()
-    newest = next((value for value in reversed(values) if value is not None), None)
+    newest = {name: value for name, recent in job.recent.items() for value in recent if value is not None}
     known = [rate for rate in rates.values() if rate is not None]
     spent = max(job.budgets, key=lambda use: use.ratio or 0.0, default=None)
     energy = job.energy_j
@@ -180,7 +180,7 @@ def job_row(job: TopJob, rates: Rates) -> tuple[str, ...]:
         job.job,
         job.state.replace("_", " "),
         rounds_text(job),
-        "-" if figure is None or newest is None else f"{label(figure)} {figure_text(newest, figure.unit)}",
+        "-" if figure is None or figure.name not in newest else f"{label(figure)} {metric_text(newest, figure)}",
         sparkline(values),
         _rate(sum(known) if known else None),
         "-" if energy.value is None else f"{joules_text(energy.value)} {energy.source}",

@@ -3,6 +3,7 @@
 A part holds `examples`, and means over them: `loss`, `accuracy`, and for each target k of a regression `error/k` (squared error), `target/k` and
 `variance/k` (of the target about its own mean in this part). In a job that chooses its metrics (`job_metrics`) a part may also hold sums,
 `count/NAME`, and a Learner names its means as it likes. A part of an autoencoder holds `mean_score` and a histogram (`anomaly_scores`).
+Under differential privacy a part holds only a noisy accuracy (`noisy_accuracy`).
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from fog_learning.core.class_counts import (
     in_one_form,
 )
 from fog_learning.core.job_metrics import JobMetrics, recorded_name
+from fog_learning.core.noisy_accuracy import is_credible, is_noisy, noisy_metrics
 from fog_learning.core.source_contributions import MOST, without_parts
 
 EXAMPLES: Final = "examples"
@@ -60,6 +62,8 @@ def weighted_mean(pairs: Iterable[tuple[float, float | None]]) -> float:
 
 def _is_part(part: Numbers) -> bool:
     """Whether another node's rating is one at all: a hostile one may hold anything."""
+    if is_noisy(part):
+        return is_credible(part)
     shares = credible(part.get("accuracy", 0.0), 0.0, 1.0) and credible(part.get(EXAMPLES), 1.0, 2.0**32)
     shares = shares and counts_each_once(part, part[EXAMPLES])
     errors, targets, variances = ({name.removeprefix(kind) for name in part if name.startswith(kind)} for kind in (ERROR, TARGET, VARIANCE))
@@ -77,6 +81,8 @@ def believed(part: Numbers, metrics: JobMetrics | UnsetType = UNSET) -> Numbers:
 
 def _checked(part: Numbers, metrics: JobMetrics) -> Numbers:
     """Check another node's part in a job that chooses its metrics: drop names that no evaluation gives, and return {} if it is not credible."""
+    if is_noisy(part):
+        return part if is_credible(part) else {}
     classes = {name: value for name, value in counts_of(part).items() if "/" in name}
     if not credible(part.get(EXAMPLES), 1.0, 2.0**32) or not consistent(classes):
         return {}
@@ -150,6 +156,8 @@ def rated_numbers(part: Numbers) -> Numbers:
     the targets of 1 - squared error / variance; absent if no target varies. Counts stay, with the examples as one of them, for
     `JobMetrics.recorded`, and a histogram of scores for `Ledger.rate`.
     """
+    if is_credible(part):
+        return noisy_metrics(part)
     numbers = {recorded_name(name): value for name, value in part.items() if name != EXAMPLES and "/" not in name} | histogram_of(part)
     if counts := counts_of(part):
         numbers |= as_counts({**counts, EXAMPLES: part.get(EXAMPLES, 0.0)})
@@ -163,7 +171,7 @@ def rated_numbers(part: Numbers) -> Numbers:
 
 
 def federated_numbers(parts: Mapping[int, Numbers], metrics: JobMetrics | UnsetType = UNSET) -> Numbers:
-    """The rating of all held-out rows, and OWN of the first MOST slots. parts: slot -> its part."""
+    """The rating of all held-out rows, and OWN of the first MOST slots, unless it would be noisy. parts: slot -> its part."""
     if metrics is UNSET:
         rated = rated_numbers(pooled(parts.values()))
         whole = without_parts(rated) | histogram_of(rated)
@@ -172,12 +180,12 @@ def federated_numbers(parts: Mapping[int, Numbers], metrics: JobMetrics | UnsetT
         checked = {slot: known for slot, part in parts.items() if (known := _checked(part, metrics))}
         whole = rated_numbers(_pooled_by_name(checked.values()))
         first = metrics.first(metrics.recorded(whole))
-        firsts = ((slot, metrics.recorded(rated_numbers(part)).get(first)) for slot, part in checked.items())
+        firsts = ((slot, metrics.recorded(rated_numbers(part)).get(first)) for slot, part in checked.items() if not is_noisy(part))
     return whole | dict(islice(((f"{OWN}{slot}", value) for slot, value in firsts if value is not None), MOST))
 
 
 def first_metric(part: Numbers) -> float | None:
-    """rmse of a regression, the mean score of an autoencoder, otherwise the accuracy; None if this is not a part."""
+    """rmse of a regression, the mean score of an autoencoder, otherwise the accuracy; None if this is not a part, or a noisy one."""
     if not _is_part(part):
         return None
     errors = [value for name, value in part.items() if name.startswith(ERROR)]

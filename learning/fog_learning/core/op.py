@@ -22,6 +22,8 @@ Engine = Literal["plain", "torch", "onnx", "exports"]
 
 CONSUME: Final = "consume"
 """Number of a Run whose input `weights` is a blob that the task needs no more. The op may empty that value, to free its memory early."""
+FINAL: Final = "final"
+"""Number of a Run that evaluates the job's result on a node's rows. Under differential privacy, a part of the budget is kept for it."""
 TOUCH_FLOPS: Final = 8.0
 """Per parameter, for an op that passes the weights through memory once."""
 

@@ -2,16 +2,41 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from typing import Any
+
+from blake3 import blake3
 
 from fog_learning.data.base import Columns, DataError, Dataset
 from fog_learning.data.labels import class_names, word
+from fog_learning.data.lazy import blocks
 
 
 def without_holdout(read: Callable[..., Dataset], name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: Columns) -> Dataset:
-    """Read a data set whose rows all train. Holding out a fifth of each class would let one row move others."""
+    """Read a data set without making a test part of it. Holding out a fifth of each class would let one row move others."""
     return read(name, paths, env, replace(columns, holds_out=False))
+
+
+def in_hash_order(seed: int, read: Callable[..., Dataset], *arguments: Any) -> Dataset:
+    """Read a data set with its training rows in the order of their hashes, so that the first ones can be held out.
+
+    A row's hash depends on no other row and not on its place in the files, which are often sorted by class. Replacing a row therefore replaces
+    at most one of the held-out rows and one of the others. Copies of a row are numbered, or they would all end up on one side.
+    """
+    import numpy as np
+
+    dataset = read(*arguments)
+    rows = (row for block in blocks(dataset.train_x) for row in block.astype(np.float32))
+    copies: Counter[bytes] = Counter()
+    hashes = []
+    for row, label in zip(rows, dataset.train_y.tolist(), strict=True):
+        name = dataset.class_names[label] if dataset.named else label
+        content = blake3(f"{seed}/{name}/".encode() + row.tobytes()).digest()
+        copies[content] += 1
+        hashes.append(blake3(content + copies[content].to_bytes(8)).digest())
+    return dataset.training_part(np.array(sorted(range(len(hashes)), key=hashes.__getitem__)))
 
 
 def with_given_classes(dataset: Dataset, classes: Sequence[str | int]) -> Dataset:

@@ -330,9 +330,10 @@ class Evaluation(Struct, frozen=True, forbid_unknown_fields=True):
 
     where: Literal["central", "federated", "none"] = "central"
     """`central` evaluates the model on the test part of the data set, which the evaluating node must have. `federated` has each node evaluate it on a
-    held-out part of its own data. `none` turns evaluation off."""
+    held-out part of its own data. Under `privacy.dp` that gives a noisy accuracy with an error bar. `none` turns evaluation off."""
     every: Count = 1
-    """The number of rounds between evaluations. The last round is always evaluated."""
+    """The number of rounds between evaluations. The last round is always evaluated. With `federated` under `privacy.dp`, fewer evaluations have
+    smaller error bars."""
     keep_best: bool = False
     """Also keeps the model of the best evaluated round, judged by the job's first metric. Fetch it with `fogctl job result JOB --round best`."""
     keep_every: Count | None = None
@@ -598,6 +599,11 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     def held_out(self) -> int:
         """Number of slots that never train."""
         return 0 if self.adaptation is None else self.adaptation.held_out
+
+    @property
+    def evaluates_privately(self) -> bool:
+        """Whether the nodes evaluate on their held-out rows with differential privacy."""
+        return bool(self.privacy.dp) and self.evaluation.where == "federated"
 
     @property
     def regression(self) -> bool:

@@ -45,10 +45,14 @@ class Loss:
         return (float(self.total(output, x)), anomaly_scores(output, x)) if self.reconstructs else (float(self.total(output, y)), output)
 
 
-def hits(outputs: Tensor, targets: Tensor) -> Numbers:
-    """accuracy: the share of rows whose largest output is that of their class. A row with NaN has none."""
+def count_hits(outputs: Tensor, targets: Tensor) -> int:
+    """Count the rows whose largest output is that of their class. A row with NaN has none."""
     best = outputs.max(1)
-    return {"accuracy": int(((best.indices == targets) & ~best.values.isnan()).sum()) / len(targets)}
+    return int(((best.indices == targets) & ~best.values.isnan()).sum())
+
+
+def hits(outputs: Tensor, targets: Tensor) -> Numbers:
+    return {"accuracy": count_hits(outputs, targets) / len(targets)}
 
 
 def squared_error(outputs: Tensor, targets: Tensor) -> Tensor:

@@ -21,6 +21,9 @@ export const short = known((value) => (typeof value === "number" ? String(Number
 export const figure = known((value, unit) =>
   !unit ? value.toFixed(4) : unit === "B" ? size(value) : unit === "s" ? duration(value) : `${short(value)} ${unit}`,
 );
+export const errorBar = (metrics, name) =>
+  name === "accuracy" && metrics.accuracy_error_bar != null ? ` ± ${figure(metrics.accuracy_error_bar)}` : "";
+export const metric = (metrics, { name, unit }) => figure(metrics[name], unit) + errorBar(metrics, name);
 export const joules = known((value) => (value >= 1e4 ? `${(value / 1e3).toFixed(1)} kJ` : `${value.toFixed(1)} J`));
 export const percent = known((ratio) => `${(100 * ratio).toFixed(0)} %`);
 export const measure = known((value, unit, factor = 1) => `${(value * factor).toFixed(1)} ${unit}`);

@@ -32,6 +32,7 @@ from fog_common.runtime.machine import (
 from fog_common.runtime.slots import Slots
 from fog_learning.compression.channel import PLAIN_CLIENT, ClientChannel
 from fog_learning.compression.error_feedback import SentUpdate
+from fog_learning.core.op import FINAL
 from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.protocols.offload.movement.messages import Flows, RowParcel, Used
 from fog_learning.protocols.offload.movement.row_queue import RowQueue
@@ -200,7 +201,8 @@ class Leaf(Alarm, kw_only=True):
         if call.evaluate is UNSET:
             return self._train(call, refs)
         state = self.state.before(call.root, call.number) if self.state else {}
-        evaluation = Run("evaluate_local", refs | state, ("evaluated", call.number, self.begun), {"slot": self.slot, "layers": ""})
+        final = {FINAL: 1} if call.evaluate == "only" else {}
+        evaluation = Run("evaluate_local", refs | state, ("evaluated", call.number, self.begun), {"slot": self.slot, "layers": "", **final})
         return [evaluation] if call.evaluate == "only" else [evaluation, *self._train(call, refs)]
 
     def _evaluated(self, call: Call, scores: Numbers, now: float) -> list[Command]:

@@ -32,6 +32,7 @@ from fog_common.runtime.machine import (
     Woke,
 )
 from fog_common.runtime.slots import Slots
+from fog_learning.core.op import FINAL
 from fog_learning.methods.gossip.messages import AskModel, Cut, Halted, Here, InRange, Instance, Model, Plan, Report, Silent, Told
 from fog_learning.protocols.evaluator.remote import ModelRated, RateModel
 from fog_learning.protocols.rounds.alarm import Alarm
@@ -164,7 +165,8 @@ class GossipPeer(Alarm, kw_only=True):
                 self.asked[number] = sender
             case Delivered(sender, RateModel(ticket, _, weights)) if sender == self.observer:
                 own = {"own": self.state.newest} if self.state and self.state.newest is not None else {}
-                return [Run("evaluate_local", {"weights": weights, **own}, ("evaluated", *ticket), {"slot": self.slot, "layers": ""})]
+                final = {FINAL: 1} if ticket[1] == 0 else {}  # the observer's number for the result
+                return [Run("evaluate_local", {"weights": weights, **own}, ("evaluated", *ticket), {"slot": self.slot, "layers": "", **final})]
             case Ran(("evaluated", instance, request), _, numbers):
                 return [Send(self.observer, ModelRated((int(instance), int(request)), numbers))]
             case Ran(("init",), refs, numbers):

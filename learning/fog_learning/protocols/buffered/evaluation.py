@@ -18,6 +18,7 @@ from fog_learning.compression.follower import Follower
 from fog_learning.compression.messages import Delivery
 from fog_learning.core.evaluation_sums import federated_numbers, first_metric
 from fog_learning.core.ledger import Ledger
+from fog_learning.core.op import FINAL
 from fog_learning.job.sections import Adaptation, JobFile
 from fog_learning.protocols.buffered.messages import SERVER, EvaluationAnswer, EvaluationCall
 from fog_learning.protocols.rounds.adapting import adapted_name, adapted_numbers, adapting
@@ -139,7 +140,9 @@ class TrainerEvaluations(Struct, omit_defaults=True):
     def of(cls, job: JobFile, slot: int, ops: TrainerOps | UnsetType = UNSET) -> TrainerEvaluations | UnsetType:
         if job.evaluation.where != "federated":
             return UNSET
-        return cls(slot, ops=ops, adaptation=job.adaptation or UNSET, last=job.train.rounds if ops or job.adaptation else 0)
+        return cls(
+            slot, ops=ops, adaptation=job.adaptation or UNSET, last=job.train.rounds if ops or job.adaptation or job.evaluates_privately else 0
+        )
 
     def step(self, event: Event, state: Ref | None) -> list[Command]:
         """Take any event of the trainer. state: its personalised state, or a Learner's `round.state`."""
@@ -178,7 +181,8 @@ class TrainerEvaluations(Struct, omit_defaults=True):
         ops = self.ops or AVERAGING
         numbers: OpNumbers = {"slot": self.slot, **ops.numbers}
         first = adapting(self.adaptation, refs, ("adapted", *_name(call)), numbers) if call.base.version == self.last else []
-        return [*first, Run(ops.rate, refs, ("evaluation", *_name(call)), numbers)]
+        final = {FINAL: 1} if call.base.version == self.last else {}
+        return [*first, Run(ops.rate, refs, ("evaluation", *_name(call)), {**numbers, **final})]
 
     def _answer(self, call: EvaluationCall, part: Numbers, why: str = "", behind: bool = False) -> Send:
         self.running.remove(call)

@@ -38,7 +38,7 @@ from fog_learning.compression.error_feedback import SentUpdate
 from fog_learning.compression.held import first
 from fog_learning.compression.messages import CHANGES
 from fog_learning.core.evaluation_sums import first_metric
-from fog_learning.core.op import CONSUME
+from fog_learning.core.op import CONSUME, FINAL
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import Adaptation
 from fog_learning.protocols.offload.sharing.sharer import SampleSharer
@@ -233,7 +233,8 @@ class Trainer(Machine):
             weights["own"] = self.using
         commands = [] if call.round.train else adapting(self.adaptation, weights, ("adapted", number), self._numbers)
         if call.round.rate or not call.round.train:
-            commands.append(Run(ops.rate, weights, ("scored", number), self._numbers))
+            final = {} if call.round.train else {FINAL: 1}
+            commands.append(Run(ops.rate, weights, ("scored", number), {**self._numbers, **final}))
         if call.round.train:
             skipping = self.channel.skip(number, call.round.model, ("encoded", number), call.round.up)
             commands += [skipping] if skipping else self._train(call.round, weights)

@@ -13,6 +13,7 @@ from fog_common.runtime.slots import Slots
 from fog_common.wire.types import MANY, AnyFloat, SlotNumber, Word
 from fog_learning.core.evaluation_sums import OWN, believed, federated_numbers, first_metric, rated_numbers, subtotals
 from fog_learning.core.job_metrics import JobMetrics
+from fog_learning.core.noisy_accuracy import is_noisy
 from fog_learning.core.source_contributions import MOST
 
 Evaluate = Literal["first", "only"]
@@ -45,7 +46,7 @@ class EvaluationSums(Struct, frozen=True, omit_defaults=True):
             return EvaluationSums(
                 parts, {slot: value for slot, value in self.own.items() if slot in slots and least <= value and isfinite(value)}, self.metric
             )
-        if metrics is UNSET:
+        if metrics is UNSET or is_noisy(parts[0]):
             metric, value = "", first_metric(parts[0])
         else:
             recorded = metrics.recorded(rated_numbers(believed(parts[0], metrics)))

@@ -25,7 +25,7 @@ from fog_learning.core.op import Arguments, function_of
 from fog_learning.core.registry import method_of, plan_of
 from fog_learning.core.torch_weights import NAMES, Weights, as_arrays, as_weights, decode, encode
 from fog_learning.data import load_dataset
-from fog_learning.data.private import without_holdout
+from fog_learning.data.private import in_hash_order, without_holdout
 from fog_learning.job.pretrained import is_pretrained, pretrained_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import GROUP, job_of
@@ -83,6 +83,8 @@ class TorchBackend:
         captured = captured_dataset(job, paths[CAPTURED], inherited, weights or {}) if inherited and paths and CAPTURED in paths else None
         if job.retrain and not job.retrain.old_rows:
             read, captured = partial(only_captured, captured), None
+        if job.evaluates_privately and job.data.local:
+            read = partial(in_hash_order, job.seed, read)
         self._features_due = section is not None and section.train == "head"
         if section is not None and self._features_due:
             from fog_learning.training.backends.pretrained_features import FeatureExtractor

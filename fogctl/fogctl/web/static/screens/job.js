@@ -2,7 +2,7 @@
 import { Action } from "../action.js";
 import { download, loadJob, get, post, usePoll } from "../api.js";
 import { Curves } from "../chart.js";
-import { byName, count, duration, figure, hasEnded, joules, percent, progress, short, size, title } from "../format.js";
+import { byName, count, duration, errorBar, figure, hasEnded, joules, metric, percent, progress, short, size, title } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Tree } from "../tree.js";
 import { Card, Heading, Table, empty, meter, nodeLink, notice, pending, select, sentence, tiles, tone } from "../widgets.js";
@@ -91,7 +91,11 @@ function training(status) {
     ${tiles([
       ...status.headline
         .slice(0, 3)
-        .map((each) => [title(each), figure(status.metrics[each.name], each.unit), each.title.slice(title(each).length).trim() || "latest"]),
+        .map((each) => [
+          title(each),
+          metric(status.metrics, each),
+          errorBar(status.metrics, each.name) ? "95 % interval of the privacy noise" : each.title.slice(title(each).length).trim() || "latest",
+        ]),
       ["Round", `${status.round} of ${status.rounds}`, duration(status.wall_s)],
       ["Bytes", size(bytes.total), `${size(bytes.up)} up, ${size(bytes.d2d)} D2D`],
       carried && ["Sent on the links", size(carried.sent), `${size(carried.received)} received, ${size(carried.downloaded)} downloaded`],

@@ -1,7 +1,7 @@
 // Jobs: the list, and the comparison of several.
 import { loadJob, useAnswer, usePoll } from "../api.js";
 import { Curves } from "../chart.js";
-import { commandLine, count, duration, figure, joules, moment, size, title } from "../format.js";
+import { commandLine, count, duration, joules, metric, moment, size, title } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Card, Heading, Table, badge, jobLink, meter, pending, sentence, useFilter } from "../widgets.js";
 
@@ -58,7 +58,7 @@ export function Compare({ name }) {
   const headlines = new Map(jobs.flatMap((job) => job.headline).map((each) => [each.name, each]));
   const columns = [
     ...JOB_COLUMNS.slice(0, 4),
-    ...[...headlines.values()].map((each) => [title(each), (job) => figure(job.metrics[each.name], each.unit), "number"]),
+    ...[...headlines.values()].map((each) => [title(each), (job) => metric(job.metrics, each), "number"]),
     ["Time", (job) => duration(job.wall_s), "number"],
     ["Bytes", (job) => size(job.bytes.total), "number"],
     ["Energy", (job) => joules(job.energy_j.value), "number"],

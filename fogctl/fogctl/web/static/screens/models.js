@@ -1,7 +1,7 @@
 // Models: the registry's versions, and the jobs that serve them.
 import { Action } from "../action.js";
 import { get, post, usePoll } from "../api.js";
-import { figure, items, moment, size } from "../format.js";
+import { items, metric, moment, size } from "../format.js";
 import { html } from "../preact.js";
 import { Card, Heading, Table, badge, chips, jobLink, pending, useFilter } from "../widgets.js";
 import { Drift, Loop } from "./drift.js";
@@ -59,9 +59,9 @@ export function Models() {
     [
       "Metric",
       (row) =>
-        Object.entries(row.metrics)
+        Object.keys(row.metrics)
           .slice(0, 1)
-          .map(([name, value]) => `${name} ${figure(value)}`),
+          .map((name) => `${name} ${metric(row.metrics, { name })}`),
     ],
     ["From", (row) => (row.job ? [jobLink(row.job), row.parent && `, after ${row.parent}`] : `a .${row.format} file`)],
     ["Size", (row) => size(row.source.size_bytes), "number"],

@@ -1,0 +1,21 @@
+"""The error bar of an accuracy that was measured under differential privacy, as it is named and shown. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Mapping
+from typing import Final
+
+ERROR_BAR: Final = "accuracy_error_bar"
+"""Beside `accuracy` among the metrics of a round or result: half the width of the 95 % interval of its noise."""
+MEANING: Final = "95 % interval of the privacy noise; it leaves out the sampling error of the held-out rows"
+
+
+def error_bar_text(name: str, metrics: Mapping[str, float | None]) -> str:
+    """Return what follows the value of this metric, such as ' ± 0.0080'; '' for an exact one."""
+    error_bar = metrics.get(ERROR_BAR) if name == "accuracy" else None
+    return "" if error_bar is None else f" ± {error_bar:.4f}"
+
+
+def metric_names(names: Iterable[str], metrics: Container[str]) -> list[str]:
+    """Return these names, and that of the error bar if the metrics have one."""
+    return [*names, ERROR_BAR] if ERROR_BAR in metrics else [*names]

@@ -1,0 +1,50 @@
+"""The part of an evaluation under differential privacy (ADR 76), and the accuracy and error bar that follow from it. Pure.
+
+A node releases one noisy number: its right answers minus its wrong ones. A row moves that by 1, as it would the count of right answers, but
+the accuracy gets only half of the noise. The part holds two means over `examples`, so that it is pooled like any other in `evaluation_sums`.
+"""
+
+from __future__ import annotations
+
+from math import sqrt
+from typing import Final
+
+from fog_common.privacy.error_bar import ERROR_BAR
+from fog_common.runtime.machine import Numbers
+
+ACCURACY: Final = "noisy/accuracy"
+"""It may lie outside 0 to 1, because clamping it on each node would bias the mean of the nodes."""
+VARIANCE: Final = "noisy/variance"
+"""Of the noise in the count of right answers, divided by the examples."""
+Z_95: Final = 1.959964
+MAX_DEVIATIONS: Final = 10.0
+"""No draw of the noise is this large."""
+MAX_VARIANCE: Final = 1e18
+
+
+def noisy_part(correct: int, examples: int, sigma: float, noise: float) -> Numbers:
+    """Return what may leave a node. noise: a secret draw from the standard normal distribution."""
+    lead = 2 * correct - examples + round(sigma * noise)  # whole numbers, so that the last bits of a float tell nothing
+    variance = sigma**2 + 1 / 12  # the rounding adds a little
+    return {"examples": float(examples), ACCURACY: (examples + lead) / (2 * examples), VARIANCE: variance / (4 * examples)}
+
+
+def is_noisy(part: Numbers) -> bool:
+    return ACCURACY in part or VARIANCE in part
+
+
+def is_credible(part: Numbers) -> bool:
+    """Return whether another node's noisy part can be a true one."""
+    if part.keys() != {"examples", ACCURACY, VARIANCE} or not (1 <= part["examples"] <= 2**32 and 0 < part[VARIANCE] <= MAX_VARIANCE):
+        return False
+    slack = MAX_DEVIATIONS * _deviation(part)
+    return -slack <= part[ACCURACY] <= 1 + slack
+
+
+def noisy_metrics(part: Numbers) -> Numbers:
+    """Return the accuracy and its error bar for the record of a round. part: a credible one."""
+    return {"accuracy": min(1.0, max(0.0, part[ACCURACY])), ERROR_BAR: min(1.0, Z_95 * _deviation(part))}
+
+
+def _deviation(part: Numbers) -> float:
+    return sqrt(part[VARIANCE] / part["examples"])
