@@ -33,7 +33,7 @@ def private_slope(backend: TensorBackend, slot: int, mechanism: Mechanism) -> Sl
             return (module(x).reshape(len(x), -1) - y.reshape(len(x), -1)).square().mean(1)
         return cross_entropy(module(x), y, weight, reduction="none", label_smoothing=job.train.label_smoothing or 0.0)
 
-    steps = noisy_gradients(module, losses, len(rows), mechanism)
+    steps = noisy_gradients(module, losses, len(rows), mechanism, separable=True)
 
     def slope(x: Tensor, y: Tensor) -> tuple[Tensor, Gradients]:
         nonlocal seeds

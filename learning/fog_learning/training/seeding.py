@@ -1,12 +1,20 @@
-"""The random numbers of a Learner's calls."""
+"""The random numbers of the calls to a Learner or a Strategy: from the job's public seed, or from a secret if they may be privacy noise."""
 
 from __future__ import annotations
 
 import hashlib
 import random
 import sys
+from typing import Any, Final
 
 import numpy as np
+
+MT_WORDS: Final = 624
+"""The state of a Mersenne Twister has so many words of 32 bits."""
+TORCH_STATE_OFFSET: Final = 24
+"""Where those words begin in `torch.get_rng_state()`, which holds each in 8 bytes."""
+FLOWER_NOISE: Final = ("flwr.supercore.differential_privacy", "flwr.common.differential_privacy", "flwr.compat.common.dp", "flwr.common.dp")
+"""The modules in which Flower's releases draw noise from `np.random`."""
 
 
 def round_seed(seed: int, slot: int, number: int) -> int:
@@ -20,3 +28,37 @@ def seed_all(seed: int) -> None:
     np.random.seed(seed)
     if (torch := sys.modules.get("torch")) is not None:
         torch.manual_seed(seed)
+
+
+def seed_from_secret(secret: bytes) -> None:
+    """Seed the same generators with all of a secret. Their own seeds have 32 bits, few enough to try them all."""
+    of_random, of_numpy, of_torch = np.frombuffer(hashlib.shake_256(secret).digest(3 * 4 * MT_WORDS), "<u4").reshape(3, MT_WORDS)
+    random.seed(of_random.tobytes())
+    np.random.seed(of_numpy)
+    if (torch := sys.modules.get("torch")) is not None:
+        torch.manual_seed(int(of_torch[:2].view("<u8")[0]))  # a GPU uses all 64 bits, the CPU only the lower half
+        state = torch.get_rng_state()
+        state.numpy()[TORCH_STATE_OFFSET:][: 8 * MT_WORDS].view(np.uint64)[:] = of_torch
+        torch.set_rng_state(state)
+
+
+class _SecretNumpy:
+    """Stands for numpy, with a `random` of its own that the operating system has seeded."""
+
+    def __init__(self) -> None:
+        self.random = np.random.RandomState()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(np, name)
+
+
+def protect_flower_noise() -> None:
+    """Give Flower's noise a secret generator. Every Flower client loads those modules, so the global ones stay repeatable for those without noise."""
+    for name in FLOWER_NOISE:
+        if getattr(sys.modules.get(name), "np", None) is np:
+            vars(sys.modules[name])["np"] = _SecretNumpy()
+
+
+def noise_uses_global_generators() -> bool:
+    """Whether a library is loaded that draws privacy noise from the generators that `seed_all` seeds."""
+    return "opacus" in sys.modules or any(getattr(sys.modules.get(name), "np", None) is np for name in FLOWER_NOISE)

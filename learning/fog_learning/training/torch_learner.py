@@ -155,7 +155,7 @@ class TorchLearner(Learner):
         self.model.zero_grad(set_to_none=True)
         self.model.train()
         loader = _reseeded(self.train_loader)
-        if round.trial and (batches := self._count_batches(loader)) > TRIAL_BATCHES:
+        if round.trial and self.__mechanism is None and (batches := self._count_batches(loader)) > TRIAL_BATCHES:
             loader = _FirstBatches(loader, batches)
         returned = self.train_model(loader, round)
         self._check_unshared()
@@ -214,10 +214,10 @@ class TorchLearner(Learner):
 
     def poisson_schedule(self) -> tuple[float, int]:
         """Return the probability with which DP-SGD takes a row into a batch, and its steps in a round. The node calls this."""
-        return torch_loop.poisson_schedule(self.model.train(), self.train_loader)
+        return torch_loop.poisson_schedule(self.model.train(), self.train_loader, self.optimizer)
 
     def train_privately(self, mechanism: Sequence[Any], weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
-        """Train with DP-SGD. The node calls this in place of `train`, once its ledger has the entry."""
+        """Train with DP-SGD. The node calls this in place of `train`, once its ledger has the entry, and for the trial, which it discards."""
         self.__mechanism = mechanism
         try:
             return self.train(weights, round)

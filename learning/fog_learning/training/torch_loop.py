@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
+from importlib import import_module
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
+from torch.utils.data import DataLoader, RandomSampler, SequentialSampler, default_collate
 
 from fog_common.errors import ConfigError
 
@@ -31,16 +32,27 @@ def epoch(model: nn.Module, loader: Any, loss: Loss, optimizer: Any, scheduler: 
     return sum(losses) / len(losses) if losses else None
 
 
-def poisson_schedule(model: nn.Module, loader: Any) -> tuple[float, int]:
+def poisson_schedule(model: nn.Module, loader: Any, optimizer: Any) -> tuple[float, int]:
     """Return the sampling rate and the steps that stand for one epoch. ConfigError if DP-SGD cannot train this model on this loader."""
     from fog_learning.training.dp_sgd import refuse_batch_norm, require_opacus
+    from fog_learning.training.row_norms import is_known_chain
 
     require_opacus()
     refuse_batch_norm(model)
+    if is_known_chain(model):
+        import_module("opacus")  # now, or the trial would take those seconds for the time of its steps
+    inside = {id(each) for each in model.parameters()}
+    for parameter in (each for group in optimizer.param_groups for each in group["params"]):
+        if parameter.requires_grad and id(parameter) not in inside:
+            raise ConfigError(
+                f"privacy.dp: the optimiser holds a parameter of shape {tuple(parameter.shape)} outside the model, which would get neither "
+                "clipping nor noise; make it an attribute of the model, or take it out of the optimiser"
+            )
     plain = isinstance(loader, DataLoader) and loader.batch_size and type(loader.sampler) in (RandomSampler, SequentialSampler)
     if not plain or len(loader.sampler) != len(loader.dataset):
         raise ConfigError(
-            "the node draws the batches itself, so train_loader must be a DataLoader with batch_size and without a sampler; choose rows with Subset"
+            "privacy.dp: the node draws the batches itself, so train_loader must be a DataLoader with batch_size and without a sampler; "
+            "choose rows with Subset"
         )
     return min(1.0, loader.batch_size / len(loader.dataset)), max(1, len(loader))
 
@@ -49,20 +61,23 @@ def _private_steps(model: nn.Module, loader: Any, loss: Any, optimizer: Any, mec
     from fog_learning.privacy.noise import Array, Mechanism
     from fog_learning.training.dp_sgd import noisy_gradients
 
-    if by_row := type(loss).__module__ == nn.CrossEntropyLoss.__module__:  # the mean over one row would cancel its class weight
+    if type(loss).__module__ == nn.CrossEntropyLoss.__module__:  # the mean over one row would cancel its class weight
         loss = copy(loss)
         loss.reduction = "none"
+    # The user's own loss may use the weights, as a penalty does, and the user's own collate function may pad, sort or mix the rows.
+    of_torch = getattr(loss, "__module__", "") in (nn.CrossEntropyLoss.__module__, nn.functional.__name__)
+    separable = of_torch and loader.collate_fn is default_collate
     items: dict[int, Any] = {}
 
     def losses(rows: Array) -> Tensor:
         items.update({row: loader.dataset[row] for row in rows.tolist() if row not in items})
         outputs, targets = _forward(model, loader.collate_fn([items[row] for row in rows.tolist()]))
-        if by_row or len(rows) == 1:
+        if len(rows) == 1 or type(loss) in (nn.CrossEntropyLoss, nn.NLLLoss):  # others may broadcast one row's target over the batch
             return loss(outputs, targets).reshape(len(rows), -1).mean(1)
-        return torch.stack([loss(*pair) for pair in zip(outputs.split(1), targets.split(1), strict=True)])
+        return torch.stack([loss(*pair).mean() for pair in zip(outputs.split(1), targets.split(1), strict=True)])
 
     parameters = [each for each in model.parameters() if each.requires_grad]
-    for gradients in noisy_gradients(model, losses, len(loader.dataset), Mechanism(*mechanism)):
+    for gradients in noisy_gradients(model, losses, len(loader.dataset), Mechanism(*mechanism), separable=separable, loss=loss):
         for parameter, gradient in zip(parameters, gradients, strict=True):
             parameter.grad = gradient
         optimizer.step()

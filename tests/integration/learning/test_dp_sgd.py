@@ -41,23 +41,29 @@ def flat(tensors):
 
 
 @pytest.mark.parametrize(
-    ("build", "by_opacus"),
+    ("build", "passes"),
     [
-        (lambda: nn.Sequential(nn.Unflatten(1, (1, 4)), nn.Conv1d(1, 2, 3), nn.GroupNorm(1, 2), nn.Flatten(), nn.Linear(4, 4)), True),
-        (lambda: Odd(lambda layer, x: layer(layer(x))), False),
-        (lambda: Odd(lambda layer, x: layer(x) @ layer.weight), False),
-        (lambda: Odd(lambda layer, x: layer(x + x.mean(0))), False),
+        (lambda: nn.Sequential(nn.Unflatten(1, (1, 4)), nn.Conv1d(1, 2, 3), nn.GroupNorm(1, 2), nn.Flatten(), nn.Linear(4, 4)), 1),
+        (lambda: Odd(lambda layer, x: layer(layer(x))), 12),
+        (lambda: Odd(lambda layer, x: layer(x) @ layer.weight), 12),
+        (lambda: Odd(lambda layer, x: layer(x + x.mean(0))), 12),
     ],
 )
-def test_each_row_is_clipped_also_where_opacus_would_be_wrong(build, by_opacus):
+def test_each_row_is_clipped_also_where_opacus_would_be_wrong(build, passes):
     torch.manual_seed(0)
-    model, spoilt = build(), torch.cat([X[:-1], X[-1:] * torch.nan])
-    for x in (X, spoilt):
-        steps = dp_sgd.noisy_gradients(
-            model, lambda rows, x=x: cross_entropy(model(x[rows]), Y[rows], reduction="none"), 12, Mechanism(0, 1, 2, 1.5, KEY)
-        )
-        assert [torch.allclose(flat(each), clipped_mean(model, x, Y, 1.5), atol=1e-6) for each in steps] == [True, True]
-    assert dp_sgd._suits_opacus[model] == by_opacus
+    model, calls = build(), []
+
+    def steps(x):
+        def losses(rows):
+            calls.append(rows)
+            return cross_entropy(model(x[rows]), Y[rows], reduction="none")
+
+        return [flat(each) for each in dp_sgd.noisy_gradients(model, losses, 12, Mechanism(0, 1, 2, 1.5, KEY), separable=True)]
+
+    torch.testing.assert_close(steps(X), [clipped_mean(model, X, Y, 1.5)] * 2)
+    assert len(calls) == 2 * passes
+    spoilt = torch.cat([X[:-1], X[-1:] * torch.nan])
+    torch.testing.assert_close(steps(spoilt), [clipped_mean(model, spoilt, Y, 1.5)] * 2)
 
 
 def test_batches_are_poisson_samples():
@@ -67,8 +73,8 @@ def test_batches_are_poisson_samples():
         batches.append(len(rows))
         return model(torch.ones(len(rows), 1))[:, 0]
 
-    list(dp_sgd.noisy_gradients(model, losses, 1000, Mechanism(1, 0.1, 300, 1, KEY)))
-    assert np.mean(batches[-300:]) == pytest.approx(100, abs=2) and np.var(batches[-300:]) == pytest.approx(90, rel=0.25)
+    list(dp_sgd.noisy_gradients(model, losses, 1000, Mechanism(1, 0.1, 300, 1, KEY), separable=True))
+    assert np.mean(batches) == pytest.approx(100, abs=2) and np.var(batches) == pytest.approx(90, rel=0.25)
 
 
 def test_mixed_charges_add_up_as_in_opacus():

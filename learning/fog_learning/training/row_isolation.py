@@ -1,0 +1,138 @@
+"""Keeps a module from carrying anything of one private row to the next, or into the result. Also runs in the user's environment.
+
+Clipping bounds only the gradients. A forward pass can also write to a weight, as `nn.Embedding(max_norm=…)` does, or keep a running mean in an
+attribute. Changed weights and buffers are refused. Attributes are put back after each row, because most are harmless: caches, or values for a plot.
+"""
+
+from __future__ import annotations
+
+import sys
+import zlib
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from operator import is_
+from types import SimpleNamespace
+from typing import Any, Final, NoReturn
+from weakref import WeakKeyDictionary
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fog_common.errors import ConfigError
+
+_DICTS: Final = (dict, OrderedDict, defaultdict, Counter)
+_COLLECTIONS: Final = (list, set, deque)
+
+_refused: Final[WeakKeyDictionary[nn.Module, str]] = WeakKeyDictionary()
+"""Modules that a row has changed, each with the reason. They stay refused, because a second attempt might find nothing left to change."""
+
+
+@contextmanager
+def isolated(module: nn.Module, loss: object = None) -> Iterator[Callable[[], None]]:
+    """Watch a module and its loss while they compute on private rows. The block calls the function that it gets after each row.
+
+    Raises:
+        ConfigError: A weight, a buffer or another array of theirs has changed.
+    """
+    if module in _refused:
+        raise ConfigError(_refused[module])
+    for name, layer in module.named_modules():  # the checksums would notice it only once a row has a token with a long vector
+        if isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm is not None:
+            raise ConfigError(f"privacy.dp: layer {name} has max_norm, which changes the weights of the rows' tokens without noise; remove max_norm")
+    snapshot = _Snapshot(module, loss)
+    try:
+        yield snapshot.restore
+    finally:
+        snapshot.restore()
+        snapshot.check_arrays()
+
+
+class _Snapshot:
+    """All that can be reached through the attributes of a module and its loss: the contents of the containers, and checksums of the arrays."""
+
+    def __init__(self, module: nn.Module, loss: object) -> None:
+        self._module = module
+        self._seen: set[int] = set()
+        self._containers: list[tuple[Any, Any]] = []
+        """Each with a shallow copy."""
+        self._arrays: list[tuple[str, Any, int]] = []
+        """(name, tensor or numpy array, checksum)"""
+        self._stored: list[tuple[str, dict[str, Any], str, Tensor]] = []
+        """(name, the dict of a layer that holds it, its key there, tensor) of the parameters and the persistent buffers."""
+        self._visit(module, "")
+        self._visit(loss, "loss")
+
+    def restore(self) -> None:
+        replaced = [name for name, holder, key, tensor in self._stored if not _is_same(holder.get(key), tensor)]
+        for container, content in self._containers:
+            if (container or content) and _differs(container, content):
+                container.clear()
+                (container.extend if isinstance(container, list | deque) else container.update)(content)
+        if replaced:
+            self._refuse(replaced[0])
+
+    def check_arrays(self) -> None:
+        for name, array, checksum in self._arrays:
+            if _checksum(array) != checksum:
+                self._refuse(name)
+
+    def _refuse(self, name: str) -> NoReturn:
+        _refused[self._module] = f"privacy.dp: the forward pass changes {name}, and that change would get no noise; only the optimiser may change it"
+        raise ConfigError(_refused[self._module])
+
+    def _visit(self, value: Any, name: str) -> None:
+        if id(value) in self._seen:
+            return
+        self._seen.add(id(value))
+        if isinstance(value, Tensor | np.ndarray):
+            self._arrays.append((name, value, _checksum(value)))
+        elif isinstance(value, nn.Module):
+            for holder in (value._parameters, value._buffers):
+                for key, tensor in holder.items():
+                    if tensor is not None and key not in value._non_persistent_buffers_set:
+                        self._stored.append((_joined(name, key), holder, key, tensor))
+            self._visit_attributes(value, name)
+        elif type(value) in (*_DICTS, *_COLLECTIONS, tuple):
+            if not isinstance(value, tuple):
+                self._containers.append((value, value.copy()))
+            for each in value.values() if isinstance(value, dict) else value:
+                self._visit(each, name)  # without its key, which may come from a row
+        elif isinstance(value, SimpleNamespace) or _is_of_own_class(value):
+            self._visit_attributes(value, name)
+
+    def _visit_attributes(self, value: object, name: str) -> None:
+        attributes = vars(value)
+        self._containers.append((attributes, attributes.copy()))
+        registered = (value._parameters, value._buffers, value._modules) if isinstance(value, nn.Module) else ()
+        for holder in (*registered, attributes):
+            for key, each in holder.items():
+                self._visit(each, _joined(name, key))
+
+
+def _is_of_own_class(value: object) -> bool:
+    """Functions, classes, loggers and the inner objects of torch lead to everything else in the process, so they are left alone."""
+    package = str(type(value).__module__).partition(".")[0]
+    return package != "torch" and package not in sys.stdlib_module_names and isinstance(getattr(value, "__dict__", None), dict)
+
+
+def _joined(name: str, key: str) -> str:
+    return f"{name}.{key}" if name else key
+
+
+def _differs(container: Any, content: Any) -> bool:
+    if len(container) != len(content) or not all(map(is_, container, content)):
+        return True
+    return isinstance(container, dict) and not all(map(is_, container.values(), content.values()))
+
+
+def _is_same(now: Tensor | None, before: Tensor) -> bool:
+    return now is before or (now is not None and _checksum(now) == _checksum(before))
+
+
+def _checksum(array: Tensor | np.ndarray[Any, Any]) -> int:
+    """A copy would double the memory of a large frozen base, and a tensor's version counter misses writes through `.data`."""
+    if isinstance(array, Tensor):
+        return zlib.crc32(array.detach().to_dense().cpu().flatten().contiguous().view(torch.uint8).numpy().data) if array.numel() else 0
+    return zlib.crc32(array.tobytes())

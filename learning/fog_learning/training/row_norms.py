@@ -1,0 +1,99 @@
+"""The fast path of DP-SGD: the norms of all rows' gradients from one pass over the batch, by the ghost clipping of Opacus.
+
+Opacus is silently wrong on a module that mixes or reorders rows, or uses a weight twice, and no trial on a few rows can rule that out. So it gets only
+a chain of layers that are known to do neither. This module also runs in the environment of a user's Learner.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules import module as torch_module
+
+_ELEMENTWISE: Final = (
+    *(nn.Identity, nn.Dropout, nn.ReLU, nn.ReLU6, nn.LeakyReLU, nn.ELU, nn.SELU, nn.GELU, nn.SiLU, nn.Mish),
+    *(nn.Hardswish, nn.Softplus, nn.Sigmoid, nn.Tanh),
+)
+_POOLS: Final = (nn.MaxPool1d, nn.MaxPool2d, nn.AvgPool1d, nn.AvgPool2d, nn.AdaptiveAvgPool1d, nn.AdaptiveAvgPool2d)
+
+
+def _suits_convolution(layer: Any, x: Tensor) -> bool:
+    """Without a dimension for the batch, torch takes the rows for channels. Opacus pads with zeros, and assumes the default strides."""
+    return x.dim() == layer.weight.dim() and layer.padding_mode == "zeros" and isinstance(layer.padding, tuple) and x.is_contiguous()
+
+
+KNOWN_LAYERS: Final[dict[type[nn.Module], Callable[[Any, Tensor], bool]]] = {
+    **dict.fromkeys(_ELEMENTWISE, lambda layer, x: not getattr(layer, "inplace", False)),
+    **dict.fromkeys(_POOLS, lambda layer, x: x.dim() > 2),
+    **dict.fromkeys((nn.Softmax, nn.LogSoftmax), lambda layer, x: layer.dim is not None and layer.dim % x.dim() > 0),
+    **dict.fromkeys((nn.Conv1d, nn.Conv2d), _suits_convolution),
+    nn.Sequential: lambda layer, x: True,
+    nn.Flatten: lambda layer, x: layer.start_dim % x.dim() > 0,
+    nn.Unflatten: lambda layer, x: layer.dim % x.dim() > 0,
+    nn.Linear: lambda layer, x: x.dim() == 2,  # over a sequence, the terms of the ghost norm can cancel below the precision of float32
+    nn.GroupNorm: lambda layer, x: True,
+    nn.LayerNorm: lambda layer, x: x.dim() > len(layer.normalized_shape),
+    nn.Embedding: lambda layer, x: layer.padding_idx is None and layer.max_norm is None and not (layer.scale_grad_by_freq or layer.sparse),
+}
+"""Layer -> whether, on this input, it keeps the rows apart and in their order, and Opacus has its norms right. Subclasses do not count."""
+
+
+class NoNorms(Exception):
+    """The batch must be clipped row by row."""
+
+
+def is_known_chain(module: nn.Module) -> bool:
+    """Whether the module is an `nn.Sequential` of known layers, without hooks or shared weights, in full precision."""
+    hooks = ("forward_hooks", "forward_pre_hooks", "backward_hooks", "backward_pre_hooks")
+    if any(getattr(torch_module, f"_global_{kind}") for kind in hooks):
+        return False
+    for layer in module.modules():
+        if type(layer) not in KNOWN_LAYERS or not layer.training or "forward" in vars(layer) or any(getattr(layer, f"_{kind}") for kind in hooks):
+            return False
+    parameters = [each for _, each in module.named_parameters(remove_duplicate=False)]
+    if len({each.untyped_storage().data_ptr() for each in parameters}) < len(parameters):
+        return False
+    return all(each.dtype in (torch.float32, torch.float64) and not each._backward_hooks for each in parameters)
+
+
+@contextmanager
+def row_norms(module: nn.Module, losses: Callable[[], Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
+    """Give the losses of a batch's rows, whose graph serves a second backward pass, and the norms of their gradients. Raises NoNorms."""
+    from opacus.grad_sample import GradSampleModuleFastGradientClipping
+
+    with warnings.catch_warnings(), ExitStack() as cleanup:
+        warnings.simplefilter("ignore")  # torch remarks on the hook of the first layer, whose input has no gradient
+        cleanup.callback(_forget_batch, module)
+        try:
+            for layer in module.modules():
+                cleanup.enter_context(layer.register_forward_pre_hook(_check_input))
+            opacus = GradSampleModuleFastGradientClipping(module, loss_reduction="sum", strict=False)
+            cleanup.callback(opacus.remove_hooks)
+            row_losses = losses()
+            row_losses.sum().backward(retain_graph=True)
+            opacus.disable_hooks()
+            norms = opacus.get_norm_sample().reshape(row_losses.shape)
+        except Exception as error:
+            raise NoNorms from error
+        yield row_losses, norms
+
+
+def _check_input(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+    if not KNOWN_LAYERS[type(layer)](layer, *inputs):
+        raise NoNorms
+
+
+def _forget_batch(module: nn.Module) -> None:
+    """Remove what Opacus leaves on the module."""
+    for parameter in module.parameters():
+        parameter.grad = None
+        for name in ("_norm_sample", "grad_sample", "_current_grad_sample"):
+            vars(parameter).pop(name, None)
+    for layer in module.modules():
+        for name in ("max_batch_len", "activations"):
+            vars(layer).pop(name, None)
