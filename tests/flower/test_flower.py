@@ -57,6 +57,11 @@ def test_a_numpy_client_gets_its_config_and_state_and_is_weighed_by_each_rounds_
     assert run.numbers["client_examples"] == 5
 
 
+def test_the_noise_of_local_dp_does_not_follow_from_the_jobs_seed():
+    first, second = (run_local(legacy_job("client:noisy_app"), 1).weights["11"] for _ in range(2))
+    assert abs(first - second).mean() > 1
+
+
 def test_a_bare_class_runs_under_gossip_with_the_jobs_config():
     run = run_local(legacy_job("client:Client", method="gossip", config={"step": 1.0}), 2)
     np.testing.assert_allclose(run.weights["11"], np.full(12, np.sin(12)), atol=1e-6)

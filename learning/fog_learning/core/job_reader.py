@@ -78,6 +78,8 @@ def _checked(document: config.Document) -> JobFile:
             check_retrain(job, method_of(job))
         if job.privacy.protects:
             check_privacy(job, method_of(job))
+        if job.privacy.secret_seeds and job.learner is UNSET and job.strategy is UNSET:
+            raise ConfigError("privacy.secret_seeds: it protects the noise of a Learner or a Strategy, and the job has neither; use privacy.dp")
         if job.learner is not UNSET:
             check_learner(job)
         if job.strategy is not UNSET:

@@ -48,12 +48,17 @@ class Privacy(Struct, frozen=True, forbid_unknown_fields=True):
     3 nodes in a round or cluster. Give a section instead to set `bound`."""
     dp: DifferentialPrivacy | UnsetType = UNSET
     """Trains with differential privacy, which limits what the model reveals about any one row or node."""
+    secret_seeds: bool | UnsetType = UNSET
+    """Set this to `true` if your own Learner or Strategy adds noise for privacy. Its random numbers then come from a secret of the node, because
+    anyone who knows the job's `seed` could subtract the noise. The job is then not repeatable. Opacus and Flower's own noise need no key."""
 
     def __post_init__(self) -> None:
         if self.share_samples in ("fleet", "none"):
             force_setattr(self, "share_samples", self.share_samples == "fleet")
         if self.secure_aggregation is False:  # older agents do not know the key
             force_setattr(self, "secure_aggregation", UNSET)
+        if self.secret_seeds is False:
+            force_setattr(self, "secret_seeds", UNSET)
 
     @property
     def secure(self) -> SecureAggregation | None:

@@ -12,6 +12,7 @@ import gc
 import operator
 import os
 import resource
+import secrets
 import signal
 import socket
 import sys
@@ -33,7 +34,7 @@ from fog_learning.training import pipe
 from fog_learning.training.learner import Arrays, Context, Learner, Round
 from fog_learning.training.metrics import as_numbers
 from fog_learning.training.pipe import Message
-from fog_learning.training.seeding import round_seed, seed_all
+from fog_learning.training.seeding import noise_uses_global_generators, protect_flower_noise, round_seed, seed_all, seed_from_secret
 
 MOST_EXAMPLES: Final = 2**32 - 1
 LONGEST_TEXT: Final = 600
@@ -49,6 +50,10 @@ class _TrialOver(BaseException):
     """Passes the user's `except Exception`."""
 
 
+class _SeedWasPublic(Exception):
+    """The call has loaded a library that adds privacy noise, after its generators got a public seed."""
+
+
 class Code:
     """The user's code in this process. Each public method of a subclass answers a request."""
 
@@ -62,6 +67,8 @@ class Code:
             os.chdir(self.folder)
             sys.path.insert(0, self.folder)
         sys.argv = [setup["reference"]]
+        self.secret_seeds = bool(setup.get("secret_seeds") or setup.get("adds_noise"))
+        """The calls that may add privacy noise get their random numbers from the operating system."""
 
     def _imported(self, reference: str) -> Any:
         module, _, name = reference.partition(":")
@@ -81,6 +88,20 @@ class Code:
         self.doing = name
         seed_all(self._setup["seed"] if seed is None else seed)
         return function()
+
+    def _call_noisy(self, name: str, function: Callable[[int], _T], seed: int) -> _T:
+        """Call code that may add privacy noise, with the seed for its own generators. That is `seed` only if nothing says that it does."""
+        protect_flower_noise()
+        self.secret_seeds |= noise_uses_global_generators()
+        if self.secret_seeds:
+            self.doing = name
+            seed_from_secret(secrets.token_bytes(32))
+            return function(secrets.randbits(32))
+        try:
+            return self._call(name, lambda: function(seed), seed)
+        finally:
+            if noise_uses_global_generators():
+                raise _SeedWasPublic
 
 
 class Learners(Code):
@@ -105,10 +126,17 @@ class Learners(Code):
         seed = round_seed(setup["seed"], request["slot"], request["round"])
         config, trial = {**setup["config"], **request.get("config", {})}, bool(request["trial_s"])
         round_ = Round(request["round"], setup["rounds"], config, groups["state"], seed=seed, trial=trial, extras=groups.get("extras", {}))
+
+        def train(seed: int) -> object:
+            round_.seed = seed
+            return learner.train(groups["weights"], round_)
+
         began = time.perf_counter()
         with _at_most(request["trial_s"]):
-            train = partial(_with_our_loop(learner).train_privately, request["mechanism"]) if request.get("mechanism") else learner.train
-            answer = self._call("train", lambda: train(groups["weights"], round_), seed)
+            if mechanism := request.get("mechanism"):  # which brings its own secret
+                answer = self._call("train", partial(_with_our_loop(learner).train_privately, mechanism, groups["weights"], round_), seed)
+            else:
+                answer = self._call_noisy("train", train, seed)
             weights, metrics = _pair("train", answer, "(weights, metrics)")
             values = {"numbers": _numbers("train", metrics), "seconds": (time.perf_counter() - began) / _fraction(round_.fraction)}
             arrays = {"weights": as_arrays("train", weights), "state": as_arrays("train", round_.state, "round.state")}
@@ -126,7 +154,12 @@ class Learners(Code):
         learner, began = self._learner(request), time.perf_counter()
         with _at_most(request["trial_s"]):
             self._call("restore", lambda: learner.restore(groups["state"]))
-            examples, metrics = _pair("evaluate", self._call("evaluate", lambda: learner.evaluate(groups["weights"])), "(examples, metrics)")
+            if self._setup.get("secret_seeds"):  # only if the job asks: code that draws its held-out rows here needs the same seed each time
+                answer = self._call_noisy("evaluate", lambda seed: learner.evaluate(groups["weights"]), self._setup["seed"])
+            else:
+                protect_flower_noise()
+                answer = self._call("evaluate", lambda: learner.evaluate(groups["weights"]))
+            examples, metrics = _pair("evaluate", answer, "(examples, metrics)")
             count = _count("evaluate", examples, least=0)
             numbers = {**(_numbers("evaluate", metrics) if count else {}), "examples": float(count)}
             return {"numbers": numbers, "seconds": time.perf_counter() - began}, {}
@@ -144,6 +177,8 @@ class Learners(Code):
         return {"value": value}, {"arrays": as_arrays(name, arrays)}
 
     def _examples(self, learner: Learner) -> int:
+        if self._setup["flower"]:  # a client trains to find it out
+            return _count("num_examples", self._call_noisy("num_examples", lambda seed: learner.num_examples(), self._setup["seed"]))
         return _count("num_examples", self._call("num_examples", learner.num_examples))
 
     def _learner(self, request: Mapping[str, Any]) -> Learner:
@@ -312,10 +347,12 @@ def main(open_code: Callable[[Mapping[str, Any]], Code], parent: int, socket_fd:
             request, groups = pipe.receive(sock)
             try:
                 values, groups = getattr(code, request["call"])(request, groups)
+            except _SeedWasPublic:
+                values, groups = {"seed_was_public": True}, {}
             except BaseException as error:
                 values, groups = {"error": _report(error, code)}, {}
             if os.getpid() != me:  # the user's code has forked
                 break
-            pipe.send(sock, {**values, **_usage(), "folder": code.folder}, groups)
+            pipe.send(sock, {**values, **_usage(), "folder": code.folder, "secret_seeds": code.secret_seeds}, groups)
             del groups
     os._exit(0)

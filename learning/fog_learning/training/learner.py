@@ -116,7 +116,7 @@ class Round:
     """Arrays that stay on this node and are checkpointed, such as optimiser state. Change the dict in place, and the next round receives it."""
     seed: int = 0
     """A seed that depends on the job's seed, the slot and the round. `random`, numpy and torch are already seeded with it. Use it for your own
-    generators."""
+    generators. With `privacy.secret_seeds`, or once Opacus is loaded, all of them are secret and differ in each call."""
     trial: bool = False
     """True during the preflight, whose result is discarded. Train as little as you like then, and set `fraction`."""
     fraction: float = 1.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from functools import partial
 from math import sqrt
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -20,6 +20,9 @@ from fog_learning.strategies.fedavg import on_grid
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.local_loop import Slope, check_finite, evaluate_rows, steps_of, train_round
 from fog_learning.training.packed_rows import SharedRows
+
+TRIAL_ROWS: Final = 8
+"""The expected batch of a trial with DP-SGD, which is then hardly ever empty."""
 
 
 def evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
@@ -96,9 +99,14 @@ def _stretch(weights: Weights, start: Mapping[str, Tensor], trained: Iterable[st
 
 
 def try_train(backend: TensorBackend, slot: int) -> None:
-    """One step, whose update must fit into a letter."""
-    weights = backend.models.weights_of(backend.models.module())
-    backend.encode(train(backend, "", {"weights": weights}, {"slot": slot, "first_step": 0, "steps": 1, CONSUME: 1})[0]["weights"])
+    """One step, whose update must fit into a letter. With DP per row it is a private step that moves no weight, so the module keeps nothing of it."""
+    inputs: dict[str, Any] = {"weights": backend.models.weights_of(backend.models.module())}
+    numbers = {"slot": slot, "first_step": 0, "steps": 1, CONSUME: 1}
+    if backend.job.privacy.per_row:
+        from fog_learning.privacy.trial import trial_mechanism
+
+        inputs["mechanism"], numbers["lr"] = trial_mechanism(min(1.0, TRIAL_ROWS / len(backend.rows.train(slot))), steps=1), 0
+    backend.encode(train(backend, "", inputs, numbers)[0]["weights"])
 
 
 def track(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:

@@ -105,11 +105,13 @@ class CodeProcess:
         self._section, self._title = section, f"the {section.capitalize()}"
         self._folder = _absolute(str(project or ""))
         """Of the user's code; of installed code the process tells it."""
-        self._setup = {**setup, "section": section, "project": self._folder}
+        self._setup: dict[str, Any] = {**setup, "section": section, "project": self._folder}
         self._python, self._threads, self._timeout_s = env.get(PYTHON) or sys.executable, threads, timeout_s
         self._child: _Child | None = None
         self.peak_bytes = 0
         """Memory of the process so far."""
+        self.secret_seeds = False
+        """The code adds privacy noise of its own, so its random numbers do not follow from the job's seed."""
 
     def request(self, name: str, groups: Mapping[str, Arrays] | None = None, **values: Any) -> pipe.Message:
         """Run a method of the class in the child. OpError, for a person, whatever the user's code does wrong."""
@@ -135,6 +137,12 @@ class CodeProcess:
         self._folder = answer["folder"]
         if "error" in answer:
             raise OpError(answer["error"])
+        if not self.secret_seeds and (answer["secret_seeds"] or "seed_was_public" in answer):
+            self.secret_seeds = self._setup["adds_noise"] = True
+            sys.stderr.write(f"{self._section}: this code may add privacy noise, so it gets secret seeds and its results are not repeatable\n")
+        if "seed_was_public" in answer:  # the result could be stripped of its noise, so it ends with its process
+            self.close()
+            return self.request(name, groups, **values)
         return answer, arrays
 
     def close(self) -> None:
@@ -191,6 +199,7 @@ class LearnerProcess(CodeProcess):
         rounds: int = 1,
         device: str = "cpu",
         threads: int = 1,
+        secret_seeds: bool = False,
     ) -> None:
         if project is None and section.reference != BUILT_IN and not is_allowed(section.reference, allow_models):
             module = section.reference.partition(":")[0]
@@ -205,7 +214,7 @@ class LearnerProcess(CodeProcess):
             "data_folder": _absolute(env.get("FOGLEARN_DATA", "")),
         }
         code = {"reference": section.reference, "flower": bool(section.flower), "arguments": section.arguments, "config": section.config}
-        setup = {**code, "places": places, "seed": seed, "rounds": rounds, "device": device}
+        setup = {**code, "places": places, "seed": seed, "rounds": rounds, "device": device, "secret_seeds": secret_seeds}
         super().__init__("learner", setup, project, env, threads, section.timeout_s)
 
     def call(

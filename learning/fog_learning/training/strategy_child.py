@@ -31,7 +31,7 @@ class StrategyCode(Code):
 
     def configure(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
         strategy, state, number = self._strategy(request), _read_only(groups["state"]), request["round"]
-        config = self._call("configure", lambda: strategy.configure(number, state), self._seed(number))
+        config = self._call_noisy("configure", lambda seed: strategy.configure(number, state), self._seed(number))
         if not isinstance(config, Mapping):
             raise Mistake(f"configure returned a {type(config).__name__}; return a dict")
         config = {name: value.item() if isinstance(value, np.generic) else value for name, value in config.items()}
@@ -51,7 +51,7 @@ class StrategyCode(Code):
         strategy, weights, state = self._strategy(request), _read_only(groups["weights"]), groups["state"]
         each = [update(str(at), examples, slot) for at, (examples, slot) in enumerate(request["each"])]
         updates = Updates(each, mean=update("mean", request["examples"]), **request["facts"])
-        new = self._call("aggregate", lambda: strategy.aggregate(weights, updates, state), self._seed(updates.round))
+        new = self._call_noisy("aggregate", lambda seed: strategy.aggregate(weights, updates, state), self._seed(updates.round))
         return {}, {"weights": as_arrays("aggregate", new), "state": as_arrays("aggregate", state, "state")}
 
     def forget(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:

@@ -3,6 +3,7 @@
 import numpy as np
 from flwr.app import ConfigRecord
 from flwr.client import ClientApp, NumPyClient
+from flwr.client.mod import LocalDpMod
 from flwr.server import ServerApp, ServerAppComponents
 from flwr.server.strategy import FedAvg
 
@@ -35,3 +36,4 @@ def fit_config(number):
 
 app = ClientApp(client_fn=client_fn)
 server = ServerApp(server_fn=lambda context: ServerAppComponents(strategy=FedAvg(on_fit_config_fn=fit_config)))
+noisy_app = ClientApp(client_fn=client_fn, mods=[LocalDpMod(clipping_norm=1.0, sensitivity=1.0, epsilon=1.0, delta=1e-5)])

@@ -31,6 +31,8 @@ from fog_learning.training.process import LearnerProcess
 
 TRIAL_S: Final = 10.0
 """The preflight interrupts a training or an evaluation that takes longer."""
+TRIAL_STEPS: Final = 2
+"""Of DP-SGD in the preflight."""
 STATE_COPIES: Final = 5
 """Of `round.state` that a worker may hold, so that rounds can be repeated."""
 ELSEWHERE: Final = "this node only evaluates; to leave that to nodes with data, set evaluation.where: federated, or evaluation.by: data_node"
@@ -198,7 +200,7 @@ class LearnerBackend:
         job = self.job
         if self._process is None:
             facts: dict[str, Any] = {"seed": job.seed, "rounds": job.train.rounds, "device": job.nodes.device, "threads": job.resources.threads}
-            self._process = LearnerProcess(self._section, **self._options, **facts)
+            self._process = LearnerProcess(self._section, **self._options, **facts, secret_seeds=bool(job.privacy.secret_seeds))
         return self._process.call(name, groups, slots=max(1, self._roster_size), **values)
 
     def _describe(self, slot: int = 0, central: bool = False, count: bool = False) -> None:
@@ -304,8 +306,7 @@ class LearnerBackend:
                 self.data_sets(slots[0])  # also those that only training asks for
             if self.job.evaluation.where == "federated":
                 self._try_evaluation("evaluate_local", slots[0], central=False)
-            self._call("forget", slot=slots[0])
-            self._describe(slots[0])
+            self._forget_trial(slots)
         if self._evaluates:
             self._inspect_central(alone=not slots)
         if self._process is not None:
@@ -314,14 +315,30 @@ class LearnerBackend:
 
     def _try_training(self, slot: int) -> int:
         """Returns the bytes of the Learner's state. The strategy runs elsewhere, so a trial that misses its config or extras proves nothing."""
+        mechanism, fraction = None, 1.0
+        if self.job.privacy.per_row:
+            from fog_learning.privacy.trial import trial_mechanism
+
+            rate, steps = self.poisson_schedule(slot)
+            mechanism = trial_mechanism(rate, min(steps, TRIAL_STEPS))
+            fraction = mechanism.steps / steps
         try:
-            answer, outputs = self._train(self.first_arrays(), Arrays(), slot, 1, TRIAL_S)
+            answer, outputs = self._train(self.first_arrays(), Arrays(), slot, 1, TRIAL_S, mechanism)
         except OpError as error:
             if self.job.strategy is UNSET or "KeyError" not in str(error):
                 raise
             return 0
-        self.seconds["train"] = answer["seconds"]
+        self.seconds["train"] = answer["seconds"] / fraction
         return outputs.get("own", Arrays()).size_bytes
+
+    def _forget_trial(self, slots: Sequence[int]) -> None:
+        """Build the Learner anew. In a private job its process ends, because a module's globals, such as an optimiser, would outlive the instance."""
+        if self._process is not None and (self.job.privacy.dp or self._process.secret_seeds):
+            self.close()
+        else:
+            self._call("forget", slot=slots[0])
+        for slot in slots:  # all before any trains, in case they share such globals
+            self._describe(slot)
 
     def _inspect_central(self, alone: bool) -> None:
         try:

@@ -40,7 +40,12 @@ class StrategyProcess(Strategy):
     def __init__(self, job: JobFile, project: Path | None = None, allow_models: Sequence[str] = ()) -> None:
         assert job.strategy is not UNSET
         self._section, self._shipped, self._allow_models = job.strategy, project is not None, allow_models
-        setup = {"reference": job.strategy.title, "arguments": job.strategy.arguments, "seed": job.seed}
+        setup = {
+            "reference": job.strategy.title,
+            "arguments": job.strategy.arguments,
+            "seed": job.seed,
+            "secret_seeds": bool(job.privacy.secret_seeds),
+        }
         self._process = CodeProcess("strategy", setup, project, os.environ, job.resources.threads, job.strategy.timeout_s)
 
     def start(self) -> None:
