@@ -59,6 +59,12 @@ class DayLimits(Struct, frozen=True, forbid_unknown_fields=True):
     """The hours during which a worker may run. `null` means no limit."""
 
 
+class SecureAggregationPolicy(Struct, frozen=True, forbid_unknown_fields=True):
+    max_row_share: Annotated[float, Meta(gt=0, le=1)] | None = None
+    """The largest share of a sum's rows that may come from this node, such as 0.5. A sum hardly hides an update with more. The node sends no update
+    if the share could exceed this after the drop-outs that its group allows. `null` means no limit."""
+
+
 class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True):
     operators: tuple[Id, ...] | None = None
     """The users whose jobs may run here. `null` allows all."""
@@ -94,12 +100,12 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     modules: ModuleTrust = ModuleTrust()
     """The shipped code (projects and modules) that may run here. Nothing is trusted by default. Trusted code runs with all the rights of the
     worker."""
-    secure_aggregation: bool = False
-    """If `true`, the node trains only in jobs with `privacy.secure_aggregation`."""
+    secure_aggregation: bool | SecureAggregationPolicy = False
+    """If `true`, the node trains only in jobs with `privacy.secure_aggregation`. Give a section instead to also set `max_row_share`."""
     privacy_budgets: dict[str, PrivacyBudget] = {}  # noqa: RUF012 - msgspec copies it
     """Maps the name of a data set to the ε that all jobs together may spend of it, as in `{gait: {epsilon: 8}}`. The node then uses this data set
-    only to train with `privacy.dp` per row, reports no statistics of it, and runs no Learner without `privacy.dp`. `fog-agent ledger --create`
-    begins the ledger that a budget needs."""
+    only to train and evaluate with `privacy.dp` per row, reports no statistics of it, and runs no Learner without `privacy.dp`.
+    `fog-agent ledger --create` begins the ledger that a budget needs."""
     capture: CapturePolicy = CapturePolicy()
     """The requests that this node may keep, so that they can be labelled and trained on here. Nothing is kept by default."""
     training: TrainingPolicy = TrainingPolicy()
@@ -169,7 +175,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         elif not (runs_code or data.get("local")):
             remedy = "set data.local: true, because a partition lets one row move others"
         elif evaluates and evaluation.get("where", "central") == "central":
-            remedy = "an evaluation has no noise, so place it on another node, or set `evaluation: {where: none}`"
+            remedy = "a central evaluation has no noise, so place it on another node, or set `evaluation: {where: federated}`"
         return remedy and f"data set {name} has a privacy budget ({HEADS}); {remedy}"
 
     def _chain_refusal(self, node: str, desired: DesiredJob) -> str:
@@ -210,6 +216,10 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         return None if self.max_kbit is None else 125.0 * self.max_kbit
 
     @property
+    def max_row_share(self) -> float | None:
+        return None if isinstance(self.secure_aggregation, bool) else self.secure_aggregation.max_row_share
+
+    @property
     def rows(self) -> RowPolicies:
         """With whom the node shares rows."""
         return RowPolicies(self.rows_to, self.rows_from, self.datasets, self.activations_to)
@@ -223,7 +233,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         said += [f"{self.month.bytes / 1e6:g} MB a month"] if self.month.bytes else []
         said += [f"{self.max_kbit:g} kbit/s for training and downloads"] if self.max_kbit else []
         said += [f"withholds {_list(self.withhold)}"] if self.withhold else []
-        said += ["trains only with secure aggregation"] * self.secure_aggregation
+        said += ["trains only with secure aggregation"] if self.secure_aggregation else []
+        said += [f"at most {100 * self.max_row_share:g}% of a sum's rows"] if self.max_row_share else []
         said += [f"a budget of ε {budget.epsilon:g} for {name}" for name, budget in self.privacy_budgets.items()]
         said += [f"captures requests to {_list(self.capture.models)}"] if self.capture.models else []
         said += ["training yields"] * (self.training != TrainingPolicy())

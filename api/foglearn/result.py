@@ -38,6 +38,7 @@ class Result:
         digest: The digest of the weights; '' if the nodes share none.
         version: NAME:N of the job's last model in the registry; '' if it is not there.
         privacy: The job's defences, with `epsilon_spent` and `delta`; None if it had neither.
+        problems: What went wrong although the job has a model, each as a sentence with its remedy.
     """
 
     def __init__(self, body: JobResult, read: Callable[[str], memoryview], project: str = "") -> None:
@@ -45,6 +46,7 @@ class Result:
         digests = [body.digest, *(model.digest for model in body.status.own_models if not body.round)]
         self._body, self._project, self._files = body, project, {digest: read(digest) for digest in set(digests) if digest}
         self.job, self.metrics, self.digest, self.version = body.job, body.numbers, body.digest, body.status.version
+        self.problems = body.status.problems
         self.privacy = body.status.privacy or None
 
     def __repr__(self) -> str:
@@ -133,6 +135,7 @@ def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Pat
         "weights_bytes": len(content) if content is not None else 0,
         **({"by_node": shown(body.status.by_node)} if body.status.by_node and not body.round else {}),
         **({"class_metrics": shown(body.status.class_metrics)} if body.status.class_metrics and not body.round else {}),
+        **({"problems": list(body.status.problems)} if body.status.problems else {}),
         **own,
     }
 

@@ -144,6 +144,7 @@ class SimWorker:
             incarnation=incarnation,
             chunk_bytes=home.chunk_bytes,
             rows=profile.rows,
+            max_row_share=profile.max_row_share or None,
             backend="simulated",
         )
         self.core = WorkerCore(setup, world.kernel.now, lambda: self.joules, None if (keys := home.keys) is None else lambda: keys)

@@ -51,6 +51,7 @@ def profile(
         disk_free_bytes=disk_free_bytes(folder) or 0,
         sd_card=on_sd_card(config, folder, root),
         privacy="real",
+        max_row_share=config.policy.max_row_share or msgspec.UNSET,
         arch=platform.machine(),
         python=platform.python_version(),
         version=version(),

@@ -159,6 +159,7 @@ class Workers:
             sd_card=on_sd_card(config, self._folder),
             rows=config.policy.rows,
             privacy_budgets=config.policy.privacy_budgets,
+            max_row_share=config.policy.max_row_share,
             withhold=config.policy.withhold,
             backend=config.backend,
             duty=config.duty,

@@ -171,7 +171,8 @@ class WorkerCore:
         """Return what the ops of a private job get from this node. aes: of its processor; a sealed job knows those of all its nodes."""
         assert self.desired is not None
         job, grant = self.desired, self.desired.grant
-        return NodeSecrets(f"{job.job}@{job.submitted_at:.3f}", random, self._table_trust.keys, aes if grant is None else grant.cipher == "aes-gcm")
+        aes = aes if grant is None else grant.cipher == "aes-gcm"
+        return NodeSecrets(f"{job.job}@{job.submitted_at:.3f}", random, self._table_trust.keys, aes, self.setup.max_row_share)
 
     # -- in: the agent ---------------------------------------------------------------------
 

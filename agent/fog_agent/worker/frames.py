@@ -63,6 +63,7 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     sd_card: bool = False
     privacy_budgets: dict[str, PrivacyBudget] = {}
     capture: CapturePolicy = CapturePolicy()
+    max_row_share: float | None = None
 
 
 class Assign(Struct, frozen=True, tag="assign"):

@@ -43,6 +43,7 @@ from fog_common.wire.types import (
     HashOrNone,
     IdOrNone,
     NamedSums,
+    Ratio,
     SaveLabels,
     Task,
     TaskOrNone,
@@ -93,6 +94,8 @@ class Profile(NodeFacts, frozen=True):
     """Its state is on flash memory that wears out."""
     privacy: Literal["real", "simulated"] | UnsetType = UNSET
     """Where its secrets come from. UNSET: the agent is too old for secure aggregation and differential privacy."""
+    max_row_share: Ratio | UnsetType = UNSET
+    """Its `policy.secure_aggregation.max_row_share`, which the node enforces itself."""
 
 
 class Presence(Struct, frozen=True, tag="Presence"):

@@ -10,6 +10,7 @@ from msgspec import UNSET
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import Figure
+from fog_coordinator.api.secure_aggregation import METRIC_RULE
 from fog_coordinator.state.history import History
 from fog_coordinator.state.job_table import Entry
 from fog_learning.core.class_counts import TRAIN
@@ -43,6 +44,7 @@ def absent_metrics(entry: Entry) -> list[str]:
         training = name.startswith(TRAIN)
         if figure.name not in entry.history.names and entry.history.newest > (0 if training else min(evaluated, entry.job.rounds - 1)):
             why = "its formula divides by zero, or reads a name that no node returns" if metric.formula else "no node has returned it"
+            why += f", or too few have ({METRIC_RULE})" if entry.file.privacy.secure else ""
             lines.append(f"learner.metrics: {name} has no value in any round: {why}; check the Learner's {'train' if training else 'evaluate'}")
     return lines
 

@@ -27,6 +27,7 @@ from fog_coordinator.api.headline import absent_metrics, figures
 from fog_coordinator.api.links import link_bytes, transfers
 from fog_coordinator.api.nodes import ago
 from fog_coordinator.api.row_movement import rows_moved
+from fog_coordinator.api.secure_aggregation import secure_aggregation_problems
 from fog_coordinator.api.servers import abridged, serving_line, serving_shown
 from fog_coordinator.api.slots import data_slots, evaluated_peer, node_ratings, own_models, peer_models, slot_pairs
 from fog_coordinator.api.sources import sources
@@ -124,7 +125,14 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         privacy=job_privacy(entry),
         wall_s=job.age_s(job.ended_at if job.ended_at is not None else now),
         refused=job.refused,
-        problems=(*job.problems, *idle_lines(entry), *absent_metrics(entry), *_keys_without_effect(core, job), *_troubles(core, job)),
+        problems=(
+            *job.problems,
+            *idle_lines(entry),
+            *secure_aggregation_problems(entry),
+            *absent_metrics(entry),
+            *_keys_without_effect(core, job),
+            *_troubles(core, job),
+        ),
         waits=tuple(_wait(said, now) for said in waits(core, now, job)),
         watching=tuple(name for name in job.watching if (node := core.registry.get(name)) and node.online) if job.state in PLACED else (),
         tasks=_tasks(core, job),

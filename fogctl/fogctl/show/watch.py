@@ -56,6 +56,8 @@ class Watch:
         self._state = known.state if known is not None else ""
         self._told = known.round if known is not None else 0
         self._said = ""
+        self._problems: set[str] = set()
+        """The gist of those that were printed."""
         self._transfers_at: float | None = None
 
     def __enter__(self) -> Self:
@@ -98,11 +100,21 @@ class Watch:
                 self._say(_round_line(entry, status))
         if self._state not in ENDED:
             self._say_waits(status)
+            self._say_problems(status)
         elif self._state == FINISHED:  # any other end is printed as an error
             self._say(status.line)
+            for line in problem_lines(status):
+                self._say(line)
 
     def _say(self, line: str) -> None:
         write(line)
+
+    def _say_problems(self, status: JobStatus) -> None:
+        """Print each problem once, however its figures change."""
+        for problem in _untold(status, [wait.what for wait in status.waits]):
+            if gist(problem) not in self._problems:
+                self._problems.add(gist(problem))
+                self._say(f"problem: {problem}")
 
     def _say_transfers(self, status: JobStatus) -> None:
         if status.transfers and (self._transfers_at is None or status.now >= self._transfers_at + TRANSFERS_EVERY_S):
@@ -270,6 +282,11 @@ def details(status: JobStatus) -> Iterator[str]:
         yield ""
         yield from listing(columns, rows, ("role", "tier", "site"), "  ")
         yield from (f"  {task.task}: {task.note}" for task in status.tasks if task.note)
+
+
+def problem_lines(status: JobStatus) -> list[str]:
+    """The problems of an ended job that its own line does not name."""
+    return [f"problem: {problem}" for problem in _untold(status, [status.line])]
 
 
 def _untold(status: JobStatus, shown: Sequence[str]) -> list[str]:

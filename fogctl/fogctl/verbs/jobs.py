@@ -229,6 +229,7 @@ def result(
         written = fetch(client, job, out.expanduser(), round_)
     figures = ", ".join(named_metrics(dict(sorted(written["numbers"].items()))))
     notes = [*map(": ".join, error_bar_rows(written["numbers"])), *class_lines(written.get("class_metrics"))]
+    notes += [f"problem: {problem}" for problem in written.get("problems", ())]
     session.out.result(written, [f"{job}: {figures or 'no metrics'}", *notes, *written_lines(written)])
 
 

@@ -151,7 +151,8 @@ def register(app: typer.Typer) -> None:
             session.out.result(results[0].data, [head, *results[0].lines])
         else:
             table = listing(list(results[0].cells), [list(result.cells.values()) for result in results], spare=("event log",))
-            session.out.result({"runs": [result.data for result in results]}, [head, *table])
+            problems = [f"problem with seed {seed + k}: {text}" for k, result in enumerate(results) for text in result.data.get("problems", ())]
+            session.out.result({"runs": [result.data for result in results]}, [head, *table, *problems])
 
 
 def _show_page(session: Session, world: Simulation, data: dict[str, Any], lines: list[str]) -> None:
@@ -206,6 +207,9 @@ def _simulate(
     progress(world, status.round, status.rounds, ended=True)
     keep(world)
     result = (_local if setting.local else _result)(setting, world, status, real_s)
+    if status.problems:
+        result.data["problems"] = list(status.problems)
+        result.lines.extend(f"problem: {problem}" for problem in status.problems)
     result.lines.extend(_tree_lines(world, status.job))
     if status.contributions:
         result.data.setdefault("contributions", shown(status.contributions))

@@ -17,8 +17,8 @@ LARGEST_GROUP: Final = 32
 
 class SecureAggregation(Struct, frozen=True, forbid_unknown_fields=True):
     bound: Annotated[float, Meta(ge=1e-6, le=1e9)] = 16.0
-    """The largest change of one weight in one round on one node. Larger changes are cut to it, and counted as `train_cut_values` in the history.
-    Updates are rounded to steps of `bound` / 2³¹."""
+    """The largest change of one weight in one round on one node. Larger changes are cut to it, counted as `train_cut_values` in the history,
+    and reported among the job's problems. Updates are rounded to steps of `bound` / 2³¹."""
 
 
 class DifferentialPrivacy(Struct, frozen=True, forbid_unknown_fields=True):

@@ -18,3 +18,5 @@ class NodeSecrets(Struct, frozen=True):
     """None in a job that is not sealed."""
     aes: bool = True
     """The processor has instructions for AES."""
+    max_row_share: float | None = None
+    """The limit in its policy on its share of the rows in a secure sum."""

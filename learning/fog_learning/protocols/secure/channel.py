@@ -9,13 +9,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping
-from math import ceil
 from typing import Final, Literal
 
 from msgspec import Struct, field
 
 from fog_common.runtime.machine import Command, Delivered, Event, Failed, Handle, Measure, OpNumbers, Ran, Ref, Run, RunOn, Save, Send, Waiting
-from fog_learning.job.privacy import LARGEST_GROUP, SMALLEST_GROUP
+from fog_learning.job.privacy import SMALLEST_GROUP
 from fog_learning.protocols.rounds.closing import Closing
 from fog_learning.protocols.rounds.train_metrics import LOSS
 from fog_learning.protocols.secure.messages import (
@@ -37,6 +36,7 @@ from fog_learning.protocols.secure.messages import (
     UnmaskRequest,
 )
 from fog_learning.protocols.secure.metric_choice import TRAINING, Contributor, safe_metrics
+from fog_learning.protocols.secure.row_share import group_count
 
 CUT: Final = "train_cut_values"
 """Among the metrics of a round in which changes exceeded `bound`: how many did."""
@@ -55,6 +55,8 @@ class Opened(Struct, frozen=True, tag=True):
     weights: Ref | None
     """None in a round that only evaluates."""
     metrics: Metrics
+    declined: dict[str, str] = {}
+    """Task -> why it is not among the members, for those that have given a reason."""
 
 
 class Abandoned(Struct, frozen=True, tag=True):
@@ -110,6 +112,8 @@ class SecureServerChannel(Struct):
     outcome: Opened | Abandoned | Broken | None = None
     cut_in: int = 0
     """The last round in which values were cut."""
+    declined: dict[str, str] = field(default_factory=dict)
+    """As in the last Opened."""
 
     @property
     def busy(self) -> bool:
@@ -156,7 +160,8 @@ class SecureServerChannel(Struct):
                 pass
             case Ran((_, _), outputs, _, _, metrics):
                 self.cut_in = self.attempt[0] if CUT in metrics.training else self.cut_in
-                self._end(Opened(tuple(self.members), outputs.get("weights"), metrics))
+                self.declined = {task: why for task, why in self.dropped.items() if why and task not in self.members}
+                self._end(Opened(tuple(self.members), outputs.get("weights"), metrics, self.declined))
             case Failed((_, _), why):
                 self._end(Broken(why))
             case Ran((_, _, str(task))) | Failed((_, _, str(task))):
@@ -202,7 +207,8 @@ class SecureServerChannel(Struct):
 
     def note(self) -> str:
         cut = [f"round {self.cut_in} had changes above {self.bound:g}, which were cut; raise privacy.secure_aggregation.bound"] if self.cut_in else []
-        return "; ".join([*cut, *(f"{task}: {why}" for task, why in self.retry.items() if task in self.asked)][:4])
+        busy = [f"{task}: {why}" for task, why in self.retry.items() if task in self.asked]
+        return "; ".join([*cut, *busy, *(f"the last sum lacks {task}: {why}" for task, why in self.declined.items())][:4])
 
     # -- answers ---------------------------------------------------------------------------
 
@@ -284,7 +290,7 @@ class SecureServerChannel(Struct):
             for task in others:
                 self._drop(task, "it has trained from other weights")
             return self._advance(now)
-        count, keys = ceil(len(offers) / LARGEST_GROUP), tuple(offer.keys for offer in offers.values())
+        count, keys = group_count(len(offers)), tuple(offer.keys for offer in offers.values())
         self.groups = [Group(keys[index::count]) for index in range(count)]
         for index, member in enumerate(self.members.values()):
             member.group = index % count
@@ -296,10 +302,11 @@ class SecureServerChannel(Struct):
         self.scale = Scale(len(by_slot), max(1, sum(member.examples for member in by_slot.values())), metrics)
         for group in self.groups:
             group.sharing = tuple(each.slot for each in group.keys if each.slot in by_slot)
-        requests = {
-            task: MaskRequest(self.attempt, {owner: by_slot[owner].shares[member.slot] for owner in self.groups[member.group].sharing}, self.scale)
-            for task, member in self.members.items()
-        }
+        examples = [{slot: by_slot[slot].examples for slot in group.sharing} for group in self.groups]
+        requests = {}
+        for task, member in self.members.items():
+            shares = {owner: by_slot[owner].shares[member.slot] for owner in self.groups[member.group].sharing}
+            requests[task] = MaskRequest(self.attempt, shares, self.scale, examples[member.group])
         for member in by_slot.values():
             member.shares = {}
         return self._ask("updates", requests, now)

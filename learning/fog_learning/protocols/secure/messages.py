@@ -81,6 +81,8 @@ class MaskRequest(Struct, frozen=True, tag=True):
     shares: BySlot
     """Those that the receiver is to hold, by their owner. It masks with exactly these members."""
     scale: Scale
+    examples: Annotated[dict[SlotNumber, Whole], Meta(max_length=LARGEST_GROUP)] = {}
+    """The rows of each of these members. Heads before 0.3.0 do not tell them."""
 
 
 class MaskedUpdate(Struct, frozen=True, tag=True):

@@ -150,6 +150,7 @@ class SecureServer(Server, kw_only=True):
     def _opened(self, opened: Opened, now: float) -> list[Command]:
         assert self.weights is not None
         self.metrics, members = opened.metrics, set(opened.members)
+        self.tally.troubled |= {slot: opened.declined[task] for slot, task in self.trainers.owners.items() if task in opened.declined}
         self.tally.answers = counted = [
             replace(answer, numbers=self.metrics.training)
             for answer in self.tally.answers

@@ -8,10 +8,11 @@ from __future__ import annotations
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Command, Event, Handle, Peer, Send, Waiting
+from fog_common.runtime.machine import Command, Event, Handle, Peer, Ref, Send, Waiting
 from fog_common.runtime.slots import Slots
+from fog_learning.core.evaluation_sums import credible
 from fog_learning.job.privacy import SMALLEST_GROUP
-from fog_learning.protocols.secure.channel import TOO_FEW, Abandoned, Broken, Opened, SecureClientChannel, SecureServerChannel
+from fog_learning.protocols.secure.channel import CUT, TOO_FEW, Abandoned, Broken, Opened, SecureClientChannel, SecureServerChannel
 from fog_learning.protocols.secure.messages import Metrics, OwnUpdate
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.head import ClusterHead
@@ -122,6 +123,7 @@ class SecureHead(ClusterHead, kw_only=True):
         )
         evaluation = EvaluationSums((opened.metrics.evaluation,)) if opened.metrics.evaluation else UNSET
         heads = {name: answer for name, answer in self.answers.items() if name not in trainers}
+        self.troubled |= opened.declined
         self._record_attendance({*heads, *opened.members}, now)
         self.answers = heads | {first: Input(slots, examples, opened.metrics.training, evaluation=evaluation)}
         if heads and opened.weights is not None:
@@ -131,6 +133,13 @@ class SecureHead(ClusterHead, kw_only=True):
         assert self.agreed is not None
         self.agreed = replace(self.agreed, members=len(opened.members))
         return []
+
+    def _end(self, weights: Ref) -> None:
+        """The cut values of the clusters add up, while all other metrics are means."""
+        super()._end(weights)
+        assert self.agreed is not None
+        if cut := sum(count for answer in self.answers.values() if credible(count := answer.numbers.get(CUT, 0.0), 0.0)):
+            self.agreed = replace(self.agreed, numbers={**self.agreed.numbers, CUT: cut})
 
 
 class SecureMember(ClusterMember, kw_only=True):

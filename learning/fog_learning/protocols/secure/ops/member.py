@@ -46,6 +46,7 @@ from fog_learning.protocols.secure.metric_choice import CLASS_TABLES
 from fog_learning.protocols.secure.ops import shamir
 from fog_learning.protocols.secure.ops.encoding import Encoding, metric_names
 from fog_learning.protocols.secure.ops.masks import GroupKeys, public_key
+from fog_learning.protocols.secure.row_share import max_row_share, row_share_refusal
 from fog_learning.strategies.validation import require_fit
 
 ONLY_NONCE: Final = bytes(NONCE_BYTES)
@@ -104,6 +105,8 @@ def answer_head(backend: MemberBackend, task: str, inputs: dict[str, Any], numbe
             if vault.held:
                 saved = saved_update(log)
                 return {"result": Declined(request.attempt, "lost", LOST)} if saved is None else {"masked": Arrays.decode(saved)}, {}
+            if "like" in inputs and secrets.max_row_share is not None:
+                _check_row_share(vault, request, update.examples, secrets.max_row_share)
             require_fit(weights := inputs.get("weights", {}), like := inputs.get("like", Arrays()))
             encoding = Encoding(like, backend.untrained, request.scale, float(numbers["bound"]))
             encoded = encoding.encode(weights, update, np.random.default_rng(int.from_bytes(secrets.random(16))))
@@ -200,6 +203,18 @@ def _with_shares(vault: Vault, request: ShareRequest, secrets: NodeSecrets) -> V
     of_key, of_seed = (shamir.split(secret, keys, threshold(len(keys)), secrets.random) for secret in (vault.mask_secret, vault.seed))
     sealed = {holder: ChaCha20Poly1305(key).encrypt(ONLY_NONCE, of_key[holder] + of_seed[holder], None) for holder, key in keys.items()}
     return replace(vault, group=request.group, sealed=SealedShares(vault.attempt, sealed))
+
+
+def _check_row_share(vault: Vault, request: MaskRequest, examples: int, limit: float) -> None:
+    """Masking is the last step that a member can refuse to any effect, because the others can unmask a sum without it."""
+    assert vault.offer is not None
+    if request.examples.keys() != request.shares.keys():
+        raise OpError(
+            "its policy.secure_aggregation.max_row_share needs the rows of its group, and its head does not tell them; upgrade the head's agent"
+        )
+    other_rows = [rows for slot, rows in request.examples.items() if slot != vault.offer.keys.slot]
+    if reason := row_share_refusal(max_row_share(examples, other_rows, threshold(len(vault.group))), limit):
+        raise OpError(reason)
 
 
 def _with_masked(vault: Vault, request: MaskRequest, encoded: Arrays, secrets: NodeSecrets) -> Vault:

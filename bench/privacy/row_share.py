@@ -1,0 +1,62 @@
+"""How closely a group's sum follows the update of its largest node: `python -m bench.privacy.row_share`. It needs MNIST in $FOGLEARN_DATA.
+
+The node has a share of 6000 rows, and the others divide the rest evenly. Each trains an MLP for one epoch, from a model that has seen other rows.
+"""
+
+from __future__ import annotations
+
+import sys
+from copy import deepcopy
+from statistics import fmean
+from typing import Final
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn.utils import parameters_to_vector
+
+from fog_learning.core.job_reader import job_from
+from fog_learning.training.backends.torch import TorchBackend
+
+ROWS, BATCH, SEEDS = 6000, 32, 3
+GROUPS: Final = {3: (1 / 3, 0.4, 0.5, 0.7, 0.9), 10: (0.1, 0.2, 0.3, 0.4, 0.5, 0.7, 0.9), 32: (1 / 32, 0.1, 0.2, 0.3, 0.4, 0.5, 0.7, 0.9)}
+"""Nodes in a group -> the shares of its largest node."""
+
+
+def trained(model: nn.Module, x: Tensor, y: Tensor) -> nn.Module:
+    model = deepcopy(model)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    for inputs, labels in zip(x.split(BATCH), y.split(BATCH), strict=True):
+        optimizer.zero_grad()
+        torch.autograd.backward(nn.functional.cross_entropy(model(inputs), labels))
+        optimizer.step()
+    return model
+
+
+def correlations(model: nn.Module, x: Tensor, y: Tensor, nodes: int, share: float) -> tuple[float, float]:
+    """Return the correlation of the largest node's update with the group's sum, and with the sum of the others alone."""
+    largest, start = round(share * ROWS), parameters_to_vector(model.parameters()).detach()
+    parts = [torch.arange(largest), *torch.arange(largest, ROWS).tensor_split(nodes - 1)]
+    update, *others = (len(rows) * (parameters_to_vector(trained(model, x[rows], y[rows]).parameters()).detach() - start) for rows in parts)
+    rest = torch.stack(others).sum(0)
+    return float(np.corrcoef(update, update + rest)[0, 1]), float(np.corrcoef(update, rest)[0, 1])
+
+
+def main() -> None:
+    job = job_from({"name": "share", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "data": {"name": "mnist", "train_limit": 4 * ROWS}})
+    rows = TorchBackend(job, {}, 1, device="cpu", threads=1).rows.train(0)
+    images, starts = rows.stored(slice(None)).flatten(1) / 255, []
+    for seed in range(SEEDS):
+        torch.manual_seed(seed)
+        order = torch.randperm(len(images))
+        private, earlier = order[:ROWS], order[ROWS:]
+        model = trained(nn.Sequential(nn.Linear(784, 64), nn.ReLU(), nn.Linear(64, 10)), images[earlier], rows.y[earlier])
+        starts.append((model, images[private], rows.y[private]))
+    for nodes, shares in GROUPS.items():
+        for share in shares:
+            with_sum, with_others = zip(*(correlations(*start, nodes, share) for start in starts), strict=True)
+            sys.stdout.write(f"{nodes} nodes, share {share:.2f}: {fmean(with_sum):.3f} with the sum, {fmean(with_others):.3f} with the others\n")
+
+
+if __name__ == "__main__":
+    main()
