@@ -16,6 +16,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
+from bench.privacy import private_accuracy
+
 VALUES: Final = 1_000_000
 TURNS: Final = 5
 FLOWER: Final = Path(__file__).parents[2] / ".peers/flower/bin/python"
@@ -36,6 +38,7 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
     "masked_round_ratio": ("", 0.0, "live round without learning / a sealed one, 4 nodes x 1 M, wall"),
     "dp_row_accuracy": ("at least", 0.90, "MNIST, 10 nodes, epsilon 3 per row; the least of 3 seeds"),
     "dp_node_accuracy": ("at least", 0.87, "MNIST, 100 nodes, epsilon 8 per node"),
+    **private_accuracy.BARS,
 }
 PER_ROW: Final[dict[str, Any]] = {
     "name": "private",
@@ -164,6 +167,7 @@ def accuracy() -> dict[str, dict[str, Any]]:
     plain, plain_s = trained(PER_ROW | {"privacy": {}, "train": PER_ROW["train"] | {"lr": 0.5}}, 10)
     return {
         "dp_row_accuracy": {"value": min(rows), "most": max(rows), "plain": plain, "cpu_ratio": median(cpu_s) / plain_s},
+        **private_accuracy.measure(PER_ROW),
         "dp_node_accuracy": {
             "value": trained(PER_NODE, 100)[0],
             "ten_nodes": trained(PER_NODE, 10)[0],

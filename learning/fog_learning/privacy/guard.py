@@ -139,7 +139,7 @@ class PrivacyGuard:
 
     def _evaluate(self, dp: DifferentialPrivacy, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> Numbers:
         """Return a noisy accuracy, or no examples if the job has no such evaluation left. The same inputs get the saved result."""
-        purpose: Purpose = "final_evaluation" if FINAL in numbers or "evaluation" not in self._evaluations else "evaluation"
+        purpose: Purpose = "final_evaluation" if FINAL in numbers else "evaluation"
         if (planned := self._evaluations.get(purpose)) is None:
             return {"examples": 0.0}
         log, digest = self._logs(f"{task}-dp-evaluation"), self._digest(inputs, {**numbers, FINAL: purpose})

@@ -165,6 +165,14 @@ class Learners(Code):
             return {"numbers": numbers, "seconds": time.perf_counter() - began}, {}
         return {"seconds": time.perf_counter() - began}, {}
 
+    def count_correct(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
+        """Evaluate under differential privacy."""
+        learner, began = _with_our_loop(self._learner(request)), time.perf_counter()
+        with _at_most(request["trial_s"]):
+            examples, correct = self._call("evaluate", partial(learner.evaluate_privately, groups["weights"]))
+            return {"numbers": {"examples": float(examples), "correct": float(correct)}, "seconds": time.perf_counter() - began}, {}
+        return {"seconds": time.perf_counter() - began}, {}
+
     def forget(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
         """Drop an instance, so that a trial leaves no trace in it."""
         self._built.pop((request["slot"], request["central"]), None)

@@ -20,6 +20,7 @@ from fog_learning.strategies.fedavg import on_grid
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.local_loop import Slope, check_finite, evaluate_rows, steps_of, train_round
 from fog_learning.training.packed_rows import SharedRows
+from fog_learning.training.private_evaluation import count_correct
 
 TRIAL_ROWS: Final = 8
 """The expected batch of a trial with DP-SGD, which is then hardly ever empty."""
@@ -31,8 +32,12 @@ def evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers:
 
 
 def evaluate_local(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
-    """On the slot's held-out rows (evaluation.where: federated); only examples = 0 where it has none."""
-    return {}, evaluate_rows(backend, backend.rows.held(backend.slot_of(task, numbers)), inputs.get("own"), inputs["weights"])
+    """On the slot's held-out rows (evaluation.where: federated); only examples = 0 where it has none.
+
+    Under `privacy.dp` it gives only `examples` and `correct`, to which PrivacyGuard adds noise.
+    """
+    evaluate = count_correct if backend.job.privacy.dp else evaluate_rows
+    return {}, evaluate(backend, backend.rows.held(backend.slot_of(task, numbers)), inputs.get("own"), inputs["weights"])
 
 
 def train(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments, slope: Slope | None = None) -> OpResult:

@@ -40,7 +40,8 @@ class TorchLearner(Learner):
             It returns the loss, a dict of metrics or None.
         loss: In place of `train`: called as `loss(model(inputs), targets)` on each batch `(inputs, targets)`, and returns their mean loss. It
             needs `optimizer`. The scheduler then takes one step in each round.
-        evaluate: Called as `evaluate(model, loader)` in evaluation mode without gradients. It returns a dict of metrics.
+        evaluate: Called as `evaluate(model, loader)` in evaluation mode without gradients. It returns a dict of metrics. Under `privacy.dp`,
+            a federated evaluation does not call it: the node counts the right answers on `test_loader` itself.
         optimizer: An optimiser of the module's parameters.
         scheduler: Its learning rate scheduler, which your function steps.
         extras: Further objects with `state_dict` and `load_state_dict` by name, such as a gradient scaler. They are treated like the optimiser.
@@ -223,6 +224,13 @@ class TorchLearner(Learner):
             return self.train(weights, round)
         finally:
             self.__mechanism = None
+
+    def evaluate_privately(self, weights: Arrays) -> tuple[int, int]:
+        """Return the held-out examples and the right answers among them. The node calls this in place of `evaluate`, and adds noise."""
+        from fog_learning.training.torch_counts import count_correct
+
+        self._write(weights)
+        return count_correct(self.model.eval(), self.test_loader, self.__loss)
 
     # -- moving tensors --------------------------------------------------------------------
 

@@ -22,7 +22,7 @@ def epoch(model: nn.Module, loader: Any, loss: Loss, optimizer: Any, scheduler: 
     if mechanism is None:
         for batch in loader:
             optimizer.zero_grad()
-            (value := loss(*_forward(model, batch))).backward()
+            (value := loss(*forward(model, batch))).backward()
             optimizer.step()
             losses.append(value.item())
     else:
@@ -48,13 +48,18 @@ def poisson_schedule(model: nn.Module, loader: Any, optimizer: Any) -> tuple[flo
                 f"privacy.dp: the optimiser holds a parameter of shape {tuple(parameter.shape)} outside the model, which would get neither "
                 "clipping nor noise; make it an attribute of the model, or take it out of the optimiser"
             )
-    plain = isinstance(loader, DataLoader) and loader.batch_size and type(loader.sampler) in (RandomSampler, SequentialSampler)
-    if not plain or len(loader.sampler) != len(loader.dataset):
+    if not reads_each_row_once(loader):
         raise ConfigError(
             "privacy.dp: the node draws the batches itself, so train_loader must be a DataLoader with batch_size and without a sampler; "
             "choose rows with Subset"
         )
     return min(1.0, loader.batch_size / len(loader.dataset)), max(1, len(loader))
+
+
+def reads_each_row_once(loader: Any) -> bool:
+    """Return whether the node may take the rows from the loader's data set instead of its batches."""
+    plain = isinstance(loader, DataLoader) and loader.batch_size and type(loader.sampler) in (RandomSampler, SequentialSampler)
+    return bool(plain) and len(loader.sampler) == len(loader.dataset)
 
 
 def _private_steps(model: nn.Module, loader: Any, loss: Any, optimizer: Any, mechanism: Sequence[Any]) -> None:
@@ -71,7 +76,7 @@ def _private_steps(model: nn.Module, loader: Any, loss: Any, optimizer: Any, mec
 
     def losses(rows: Array) -> Tensor:
         items.update({row: loader.dataset[row] for row in rows.tolist() if row not in items})
-        outputs, targets = _forward(model, loader.collate_fn([items[row] for row in rows.tolist()]))
+        outputs, targets = forward(model, loader.collate_fn([items[row] for row in rows.tolist()]))
         if len(rows) == 1 or type(loss) in (nn.CrossEntropyLoss, nn.NLLLoss):  # others may broadcast one row's target over the batch
             return loss(outputs, targets).reshape(len(rows), -1).mean(1)
         return torch.stack([loss(*pair).mean() for pair in zip(outputs.split(1), targets.split(1), strict=True)])
@@ -85,7 +90,7 @@ def _private_steps(model: nn.Module, loader: Any, loss: Any, optimizer: Any, mec
         items.clear()
 
 
-def _forward(model: nn.Module, batch: Any) -> tuple[Any, Tensor]:
+def forward(model: nn.Module, batch: Any) -> tuple[Any, Tensor]:
     """Return (outputs, targets)."""
     if not isinstance(batch, tuple | list) or len(batch) != 2:
         raise TypeError("with loss=, each batch must be a pair (inputs, targets); change the loader's collate_fn, or pass train=FUNCTION")

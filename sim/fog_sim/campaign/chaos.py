@@ -365,6 +365,7 @@ PRIVATE: Final = (
     PRIVATE_STAR,
     replace(PRIVATE_STAR, name="private-paused", kinds=UNPAUSED, loses_pause=True),
     replace(PRIVATE_STAR, name="private-seldom", job=PRIVATE_STAR.job | {"checkpoint": {"every_s": 20}}),
+    replace(PRIVATE_STAR, name="private-evaluated", job=PRIVATE_STAR.job | {"evaluation": {"where": "federated"}}),
     replace(PRIVATE_STAR, name="private-nodes", job=JOB | {"privacy": {"dp": {"epsilon": 3, "unit": "node"}}}),
     replace(SECURE_TREE, name="private-tree", job=TREE | {"privacy": {**NOISY["privacy"], **MASKED["privacy"]}}),
 )

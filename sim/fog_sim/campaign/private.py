@@ -4,7 +4,7 @@
 - A node's answer is on its disk before it leaves, and a masked sum has a replica before shares are given for it.
 - No sum that can be opened has a metric of fewer than 3 nodes.
 - Each sum that is opened is the mean of the updates of the nodes that it names.
-- Each ledger has an entry for every training of its node, and stays within the job's ε. No noise is used twice.
+- Each ledger has an entry for every training and evaluation of its node, and stays within the job's ε. No noise is used twice.
 """
 
 from __future__ import annotations
@@ -53,6 +53,8 @@ class PrivacyBook(VectorBook):
         self._noise: set[str] = set()
         self._read: Counter[tuple[int, int]] = Counter()
         """(slot, round) -> trainings that have read rows."""
+        self._evaluated: dict[int, set[bytes]] = defaultdict(set)
+        """slot -> the models that were evaluated on its rows."""
         self._models: dict[int, bytes] = {}
 
     def poisson_schedule(self, slot: int) -> tuple[float, int]:
@@ -65,6 +67,9 @@ class PrivacyBook(VectorBook):
         return super().trained(weights, slot, int(self._dice.integers(2**31)))
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+        if op == "evaluate_local" and self.job.privacy.dp:
+            self._evaluated[int(numbers["slot"])].add(bytes(self.encode(inputs["weights"])))
+            return {}, {"examples": 10.0, "correct": 5.0}
         if op == "evaluate_local":
             return {}, {"examples": 10.0, "accuracy": 0.5, "loss": 1.0}
         if op == "train":
@@ -90,6 +95,8 @@ class PrivacyBook(VectorBook):
                 entries = self.world.nodes[task["node"]].disk.ledgers.read(self.job.data.name) or []
                 read = Counter({number: count for (slot, number), count in self._read.items() if slot == task["slot"]})
                 self._require(read <= Counter(each.round for each in entries), f"the ledger of {task['node']} lacks trainings")
+                evaluations = sum(each.purpose != "training" for each in entries)
+                self._require(len(self._evaluated[task["slot"]]) <= evaluations, f"the ledger of {task['node']} lacks evaluations")
                 self._require(
                     spent(entries, dp.delta) <= status["privacy"]["epsilon_spent"] <= dp.epsilon, f"{task['node']} has spent more than is shown"
                 )

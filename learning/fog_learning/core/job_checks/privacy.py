@@ -97,11 +97,8 @@ def _of_secure_aggregation(job: JobFile, method: Method) -> Iterator[Conflict]:
 def _of_dp(job: JobFile, method: Method, dp: DifferentialPrivacy) -> Iterator[Conflict]:
     data, entry = job.data, known(job.data.name)
     yield not method.learners, "method.name", f"what the nodes of {method.name} send would get no noise; use fedavg, fog or gossip"
-    yield (
-        job.evaluation.where == "federated",
-        "evaluation.where",
-        "metrics of the nodes' rows would get no noise; evaluate centrally on public rows, or set none",
-    )
+    if job.evaluates_privately:
+        yield from _of_private_evaluation(job)
     yield job.learner and job.evaluation.by == "data_node", "evaluation.by", "metrics of that node's rows would get no noise; remove the key"
     constant = job.learner is not UNSET or (entry is not None and entry.scale is not None) or job.model.get("name") == "pretrained"
     yield data.scale == "per_node" or (data.scale == "shared" and not constant), "data.scale", MEASURED_SCALE
@@ -113,6 +110,16 @@ def _of_dp(job: JobFile, method: Method, dp: DifferentialPrivacy) -> Iterator[Co
     names = {str(name).strip() for name in dp.classes} - {""}
     miscounted = dp.classes and not len(names) == len(dp.classes) == job.model.get("classes", len(names))
     yield miscounted, "privacy.dp.classes", "it must name each of the model.classes outputs once; correct the list"
+
+
+def _of_private_evaluation(job: JobFile) -> Iterator[Conflict]:
+    remedy = "evaluate centrally on public rows, or set none"
+    yield job.privacy.per_node, "evaluation.where", f"noise that hides a whole node would drown its accuracy; set unit: row, {remedy}"
+    yield job.loss != "cross_entropy", "evaluation.where", f"only a classifier's answers can be counted with noise, not unbounded errors; {remedy}"
+    yield job.evaluation.metrics, "evaluation.metrics", "the nodes release only a noisy accuracy; remove the key"
+    yield job.evaluation.keep_best, "evaluation.keep_best", "the noise would choose the best round; remove the key, or use keep_every"
+    for name, metric in job.learner.goals.items() if job.learner else ():
+        yield name != "accuracy" or metric.formula, f"learner.metrics.{name}", "the nodes release only a noisy accuracy; remove the metric"
 
 
 def _of_rows(job: JobFile) -> Iterator[Conflict]:

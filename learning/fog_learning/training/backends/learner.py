@@ -270,7 +270,8 @@ class LearnerBackend:
 
     def _evaluate(self, weights: Arrays, slot: int = 0, central: bool = False, trial_s: float = 0.0, state: Arrays | None = None) -> dict[str, Any]:
         groups = {"weights": self._ordered(weights), "state": state or Arrays()}
-        return self._call("evaluate", groups, slot=slot, central=central, trial_s=trial_s)[0]
+        request = "count_correct" if self.job.privacy.dp and not central else "evaluate"
+        return self._call(request, groups, slot=slot, central=central, trial_s=trial_s)[0]
 
     def _scale(self, weights: Arrays, start: Arrays, gain: float) -> float:
         """Multiply the update by `gain`, in place; returns its norm before that."""
@@ -351,7 +352,7 @@ class LearnerBackend:
     def _try_evaluation(self, op: str, slot: int, central: bool) -> None:
         answer = self._evaluate(self.first_arrays(), slot, central, TRIAL_S)
         self.seconds[op] = answer["seconds"]
-        if "numbers" in answer and (missing := missing_metrics(self.job, answer["numbers"])):
+        if "numbers" in answer and not self.job.evaluates_privately and (missing := missing_metrics(self.job, answer["numbers"])):
             raise OpError("; ".join(missing))
 
 

@@ -1,0 +1,67 @@
+"""What a private evaluation costs in accuracy on MNIST, how wide its error bar is, and how often that covers the exact accuracy."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from fog_learning.job.sections import JobFile
+    from fog_sim.local import LocalRun
+
+NODES: Final = 10
+SEEDS: Final = 3
+DRAWS: Final = 200
+BARS: Final[dict[str, tuple[str, float, str]]] = {
+    "dp_evaluated_accuracy": ("at least", 0.90, "MNIST test set, 10 nodes, epsilon 3 with evaluation; the least of 3 seeds"),
+    "dp_error_bar": ("at most", 0.02, "of the result's private accuracy, if every round is evaluated"),
+    "dp_error_bar_coverage": ("at least", 0.90, "share of 200 draws whose error bar covers the exact accuracy; the least of 3 seeds"),
+}
+
+
+def measure(spec: dict[str, Any]) -> dict[str, dict[str, Any]]:
+    """spec: a job with DP per row, which here evaluates every round on the nodes."""
+    seeds = [_one_job(spec | {"seed": seed, "evaluation": {"where": "federated"}}) for seed in range(SEEDS)]
+    by_seed = {name: [each[name] for each in seeds] for name in seeds[0]}
+    return {
+        "dp_evaluated_accuracy": {"value": min(by_seed["test"]), **{name: by_seed[name] for name in ("test", "reported", "exact")}},
+        "dp_error_bar": {"value": max(by_seed["error_bar"]), "earlier_rounds": max(by_seed["earlier_error_bar"])},
+        "dp_error_bar_coverage": {"value": min(by_seed["coverage"]), "most": max(by_seed["coverage"])},
+    }
+
+
+def _one_job(spec: dict[str, Any]) -> dict[str, float]:
+    from fog_common.privacy.error_bar import ERROR_BAR
+    from fog_learning.core.job_reader import job_from
+    from fog_sim.local import run_local
+
+    job = job_from(spec)
+    run = run_local(job, NODES)
+    counts = [run.backend.run("evaluate_local", "", {"weights": run.weights}, {"slot": slot})[1] for slot in range(NODES)]
+    exact = sum(each["correct"] for each in counts) / sum(each["examples"] for each in counts)
+    rng = Random(job.seed)
+    draws = [_evaluate_again(job, run, rng) for _ in range(DRAWS)]
+    return {
+        "test": run.backend.run("evaluate", "", {"weights": run.weights}, {})[1]["accuracy"],
+        "reported": run.numbers["accuracy"],
+        "exact": exact,
+        "error_bar": run.numbers[ERROR_BAR],
+        "earlier_error_bar": run.history[0].numbers[ERROR_BAR],
+        "coverage": sum(abs(each["accuracy"] - exact) <= each[ERROR_BAR] for each in draws) / DRAWS,
+    }
+
+
+def _evaluate_again(job: JobFile, run: LocalRun, rng: Random) -> dict[str, float]:
+    """Return the metrics that nodes with empty ledgers and other secrets give for the job's result."""
+    from fog_common.privacy.ledger import MemoryLedgers
+    from fog_common.runtime.task_log import MemoryLog
+    from fog_learning.core.evaluation_sums import federated_numbers
+    from fog_learning.core.op import FINAL
+    from fog_learning.privacy.guard import PrivacyGuard
+    from fog_learning.privacy.secrets import NodeSecrets
+
+    parts = {}
+    for slot in range(NODES):
+        guard = PrivacyGuard(job, run.backend, NODES, NodeSecrets(job.name, rng.randbytes), lambda name: MemoryLog(), MemoryLedgers())
+        parts[slot] = guard.run("evaluate_local", "", {"weights": run.weights}, {"slot": slot, FINAL: 1})[1]
+    return federated_numbers(parts)
