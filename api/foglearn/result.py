@@ -37,7 +37,8 @@ class Result:
         metrics: The metrics of this model.
         digest: The digest of the weights; '' if the nodes share none.
         version: NAME:N of the job's last model in the registry; '' if it is not there.
-        privacy: The job's defences, with `epsilon_spent` and `delta`; None if it had neither.
+        privacy: The job's defences, with `epsilon_spent` and `delta`; None if it had neither. If the job started from another
+            model, `privacy.lineage` has the guarantee of both together.
         problems: What went wrong although the job has a model, each as a sentence with its remedy.
     """
 

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import lru_cache, partial
 from random import Random
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
@@ -29,7 +29,7 @@ from fog_common.runtime.requests import Respond
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire.messages import DesiredJob, Profile, WorkerState
 from fog_coordinator.placement.simple import data_task
-from fog_learning.core.backend import Backend, OpRunner
+from fog_learning.core.backend import Backend
 from fog_learning.core.op_table import GRANT
 from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
@@ -42,6 +42,9 @@ from fog_sim.links import NodeModel
 from fog_sim.mobility import SENSE_S
 from fog_sim.network import Connection, SimBroker
 from fog_sim.radio.station import BaseStation
+
+if TYPE_CHECKING:
+    from fog_learning.privacy.guard import PrivacyGuard
 
 WORKER_START_S: Final = 0.5
 """Virtual seconds from the start of a process to its preflight, on a node of slowness 1."""
@@ -152,7 +155,7 @@ class SimWorker:
         self._runs = False
         """The process has started and reads its assignments."""
         self._shared: SharedBackend | None = None
-        self._guard: OpRunner | None = None
+        self._guard: PrivacyGuard | None = None
         self._ops: deque[Compute] = deque()
         self._busy = [False, False]
         """By Compute.aside."""
@@ -305,8 +308,11 @@ class SimWorker:
             self._guard = PrivacyGuard(
                 shared.job, shared.backend, desired.placement.slots, secrets, partial(home.disk.log, self.job), home.disk.ledgers
             )
+            if problems := self._guard.preflight(hosting.slots_of(desired, home.name)[0].values()):
+                self.core.on_refused(now, tuple(problems))
+                return
         disk = home.disk.view(self.job)
-        self.core.on_prepared(now, Prepared(shared.job, shared.backend, disk=disk, shelf=disk.load(), speed=home.speed()))
+        self.core.on_prepared(now, Prepared(shared.job, shared.backend, disk=disk, shelf=disk.load(), speed=home.speed(), guard=self._guard))
         if self.core.host is not None and desired.placement.slots > STORY_SLOTS:
             self.core.host.stimuli.switch_off()
 

@@ -462,5 +462,6 @@ class WorkerCore:
             advanced=self._advanced or (host is not None and host.offering.settled),
             challenge=self._table_trust.challenge,
             epsilon_spent=self._epsilon_spent,
+            dp_noise=prepared.dp_noise if prepared else UNSET,
         )
         self._effects.append(State(state, urgent))

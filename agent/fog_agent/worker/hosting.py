@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, Protocol
 
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
@@ -31,7 +31,9 @@ from fog_common.wire import topics
 from fog_common.wire.consent import RowPolicies, Statistic
 from fog_common.wire.inputs import ExampleSet
 from fog_common.wire.messages import DesiredJob
+from fog_common.wire.privacy import Noise
 from fog_common.wire.text import printable
+from fog_common.wire.types import FEW
 from fog_learning.core.backend import Backend, OpResult, OpRunner
 from fog_learning.core.class_counts import COUNT, is_class_count
 from fog_learning.core.method import Role
@@ -39,6 +41,12 @@ from fog_learning.core.op import CONSUME, Op
 from fog_learning.core.registry import method_of, own_terms, resolve_method
 from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import GROUP
+
+
+class Guard(Protocol):
+    """What a report needs of `fog_learning.privacy.guard.PrivacyGuard`."""
+
+    noise: tuple[Noise, ...]
 
 
 class Prepared(Struct, frozen=True):
@@ -52,6 +60,12 @@ class Prepared(Struct, frozen=True):
     speed: dict[str, float] = {}
     """The node's measured speed, as gauges (fog_common.telemetry.speed)."""
     space: Space | None = None
+    guard: Guard | None = None
+
+    @property
+    def dp_noise(self) -> tuple[Noise, ...] | UnsetType:
+        """See WorkerState.dp_noise."""
+        return self.guard.noise if self.guard and self.job.privacy.dp and len(self.guard.noise) <= FEW else UNSET
 
     @property
     def frozen(self) -> str | UnsetType:

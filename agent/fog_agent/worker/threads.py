@@ -358,7 +358,7 @@ class Worker:
             self._store.folder, self._spare_memory, spares_disk=setup.sd_card or job.checkpoint_every_s > 0, overflow_bytes=setup.memory_bytes // 2
         )
         checkpoints, speed = self._store.load(), measured_speed(setup, backend, self._store.folder, self._connect_rally)
-        self._prepared = Prepared(job, backend, self._store, checkpoints, speed, self._space)
+        self._prepared = Prepared(job, backend, self._store, checkpoints, speed, self._space, self._guard)
         return self._prepared
 
     def _connect_rally(self, on_event: OnEvent) -> Bus:

@@ -29,7 +29,7 @@ from fog_common.wire.inputs import ExampleSet, Inputs
 from fog_common.wire.link import LinkKind, LinkReport
 from fog_common.wire.logs import LogPiece, LogQuery
 from fog_common.wire.planes import Planes
-from fog_common.wire.privacy import LedgerStates
+from fog_common.wire.privacy import LedgerStates, Noise
 from fog_common.wire.proofs import RequestProof, SealedParcel
 from fog_common.wire.serving import Deployment, FileState, ServingState, StoredFile
 from fog_common.wire.types import (
@@ -211,6 +211,8 @@ class WorkerState(Struct, frozen=True):
     """Digest of the frozen base that the worker can leave out of the job's weights; see Inputs.frozen."""
     epsilon_spent: Amount | UnsetType = UNSET
     """By this job on this node, under differential privacy."""
+    dp_noise: Annotated[tuple[Noise, ...], Meta(max_length=FEW)] | UnsetType = UNSET
+    """The kinds of noise that the job uses on this node, under differential privacy. They are known before its first training."""
 
 
 class Heartbeat(Struct, frozen=True, tag="Heartbeat"):

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
-from fog_common.wire.types import FEW, Amount, IdOrNone, Ratio, Text, Whole
+from fog_common.wire.types import FEW, Amount, IdOrNone, Ratio, Text, Whole, Word
 
 Unit = Literal["row", "node"]
 EPSILON_SPENT: Final = "epsilon_spent"
@@ -35,6 +35,59 @@ class LedgerState(Struct, frozen=True):
 LedgerStates = Annotated[tuple[LedgerState, ...], Meta(max_length=FEW)]
 
 
+Noise = tuple[Annotated[float, Meta(ge=1e-3, le=1e9)], Annotated[float, Meta(gt=0, le=1)]]
+"""(σ, sampling rate) of a step with differential privacy."""
+LINEAGE_ORDERS: Final = (*range(2, 17), 20, 24, 28, 32, 40, 48, 64, 96, 128, 192, 256)
+"""Cards store their curves at these Rényi orders, so they must not change."""
+RdpCurve = Annotated[tuple[Amount, ...], Meta(min_length=len(LINEAGE_ORDERS), max_length=len(LINEAGE_ORDERS))]
+NO_RDP: Final = (0.0,) * len(LINEAGE_ORDERS)
+NAMES_KEPT: Final = 4
+Ancestors = Annotated[tuple[Word, ...], Meta(max_length=NAMES_KEPT)]
+
+
+class LineageAccount(Struct, frozen=True, kw_only=True):
+    """The sums over a model's lineage, with which a job that starts from the model goes on. `Lineage` is what they mean."""
+
+    jobs: Whole = 0
+    """The number of jobs with differential privacy."""
+    units: Annotated[tuple[Unit, ...], Meta(max_length=2)] = ()
+    rdp: RdpCurve = NO_RDP
+    """The Rényi curve of the jobs whose noise is known."""
+    other_epsilon: Amount = 0.0
+    """The sum of the limits of the other jobs, as is `other_delta`."""
+    other_delta: Ratio = 0.0
+    unprotected: Ancestors = ()
+    public: Ancestors = ()
+
+
+class Lineage(Struct, frozen=True, kw_only=True):
+    """The guarantee of a model together with all models from which it descends."""
+
+    epsilon: Amount | None
+    """An upper bound, in which each job counts with its whole limit. It is null if the jobs protect different units, as is `delta`."""
+    delta: Ratio | None
+    jobs: Whole
+    """The number of jobs with differential privacy, including this one."""
+    unprotected: Ancestors = ()
+    """The first four ancestors for whose rows there is no guarantee, each with the reason."""
+    public: Ancestors = ()
+    """The first four weights without a known history. The guarantee assumes that they have seen no protected rows."""
+
+    def clauses(self, unit: Unit) -> list[str]:
+        """Return what a person must know before the last job's own ε."""
+        clauses = [f"no guarantee for the rows seen by {_some(self.unprotected)}"] if self.unprotected else []
+        if self.epsilon is None:
+            clauses.append(f"no ε for the {self.jobs} jobs of its lineage, since some protect rows and others nodes")
+        elif self.jobs > 1:
+            figure = f"ε at most {self.epsilon:g} per {unit} (δ {self.delta or 0:g}) over the {self.jobs} private jobs of its lineage"
+            clauses.append(f"otherwise {figure}" if self.unprotected else figure)
+        return clauses
+
+
+def _some(names: Ancestors) -> str:
+    return ", ".join(names) + (" and maybe others" if len(names) == NAMES_KEPT else "")
+
+
 class JobPrivacy(Struct, frozen=True):
     """How a job protects the nodes' data."""
 
@@ -50,10 +103,17 @@ class JobPrivacy(Struct, frozen=True):
     """The protected data set, if each node has its own."""
     simulated: bool = False
     """The secrets followed from a seed, so they protect nothing."""
+    lineage: Lineage | UnsetType = UNSET
+    """Of a job with differential privacy that starts from given weights. The other fields describe this job alone."""
 
     @property
     def text(self) -> str:
         dp = [f"ε {self.epsilon_spent or 0:.3g} of {self.epsilon or 0:g} spent per {self.unit} (δ {self.delta or 0:g})"] if self.unit else []
-        return "; ".join(
+        own = "; ".join(
             [*["secure aggregation"] * self.secure_aggregation, *dp, *["simulated from the seed, which protects nothing"] * self.simulated]
         )
+        if not (self.lineage and self.unit):
+            return own
+        first = self.lineage.clauses(self.unit)
+        public = [f"the weights {_some(self.lineage.public)} count as public"] if self.lineage.public else []
+        return "; ".join([*first, f"this job: {own}" if first else own, *public])

@@ -12,6 +12,7 @@ from fog_common.wire.api.states import ENDED, FAILED, PAUSED, PLACED, PREPARING,
 from fog_common.wire.messages import Heartbeat, TaskState, WorkerState
 from fog_coordinator.accounts.energy import forget_readings, share_energy
 from fog_coordinator.accounts.idle import judge, note_end, note_faults
+from fog_coordinator.accounts.privacy import note_noise
 from fog_coordinator.accounts.rate_limit import RateLimit
 from fog_coordinator.accounts.reports import finite_rounds, note_saves, possible
 from fog_coordinator.accounts.spending import spend
@@ -209,6 +210,7 @@ class Intake:
         entry.reported, counters = True, flat(worker)
         if worker.epsilon_spent:
             entry.job.epsilon_spent = max(entry.job.epsilon_spent or 0.0, worker.epsilon_spent)
+        note_noise(entry, worker)
         if possible(now, entry, node, worker, counters):
             entry.job.metering.update(node, worker)
             entry.tally.update(now, node, worker.incarnation, counters)

@@ -14,10 +14,12 @@ from fog_common.wire.api.verbs import (
     SubmitJob,
 )
 from fog_common.wire.inputs import Inputs
+from fog_common.wire.privacy import NO_RDP
 from fog_coordinator.api import status
 from fog_coordinator.api.models import check_owner
 from fog_coordinator.core import Core
 from fog_coordinator.lifecycle.pinning import inherited_inputs, pin, unpinned
+from fog_coordinator.models.lineage import inherited_account
 from fog_coordinator.models.projects import check_files
 from fog_coordinator.placement import planner
 from fog_coordinator.serving.lifecycle import check_service
@@ -68,6 +70,9 @@ def submit(core: Core, now: float, user: str, id: str, question: SubmitJob) -> S
     )
     job.heed(file, method)
     job.inputs = inherited_inputs(file, core.models)
+    job.inherited = inherited_account(job.spec, core.models)
+    if file.privacy.dp:
+        job.rdp = NO_RDP
     if method.gives_exports and job.pinned is not None and (version := core.models.get(*job.pinned)) is not None:
         check_owner(core, user, version.ref, version.user)
         if version.card is not None and version.card.inputs is not None and any(words_of(inputs := version.card.inputs)):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+from msgspec import UNSET
 
 from fog_common import config
 from fog_common.errors import ConfigError, Refused
@@ -15,6 +16,7 @@ from fog_coordinator.api.cycles import end_cycle, serving_job_of, step_loop
 from fog_coordinator.api.models import check_owner
 from fog_coordinator.core import Core
 from fog_coordinator.lifecycle.pinning import pin
+from fog_coordinator.models.lineage import version_privacy
 from fog_coordinator.models.projects import check_files
 from fog_coordinator.serving.candidate import check_label_gate
 from fog_coordinator.serving.labels import FleetLabels
@@ -71,6 +73,7 @@ def _status(core: Core, now: float, loop: Loop) -> LoopStatus:
     model, served = loop.file.model, serving_job_of(core, loop.file.model)
     labels = FleetLabels.of(served, core.registry) if served else FleetLabels()
     state: Any = "stopped" if loop.stopped else loop.cycle.phase if loop.cycle else "watching"
+    version = core.models.get(model, served.serving.active.version) if served and served.serving else None
     return LoopStatus(
         now=now,
         model=model,
@@ -83,4 +86,5 @@ def _status(core: Core, now: float, loop: Loop) -> LoopStatus:
         trigger=loop.file.trigger,
         gate=loop.file.gate,
         cycles=tuple(loop.cycles),
+        privacy=version_privacy(version, core.models) if version else UNSET,
     )

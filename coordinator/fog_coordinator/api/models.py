@@ -12,6 +12,7 @@ from fog_common.wire.api.models import LATEST, ModelDetails, ModelList, ModelRem
 from fog_common.wire.api.verbs import PushModel, PushModule, PushWeights, ReadModel, ReadPush, TagModel
 from fog_common.wire.serving import StoredFile
 from fog_coordinator.core import Core
+from fog_coordinator.models.lineage import with_version_privacy
 from fog_coordinator.models.modules import check_model_name
 from fog_coordinator.models.registry import NoExport
 from fog_coordinator.models.uses import model_uses
@@ -51,7 +52,7 @@ def details(core: Core, now: float, question: ReadModel) -> ModelDetails:
         raise FogError(export.why)
     return ModelDetails(
         now=now,
-        version=version,
+        version=with_version_privacy(version, core.models),
         uses=model_uses(core.book, core.registry, core.models).get(version.ref, ()),
         pending=core.models.pending(version),
         missing=tuple(sorted({file.digest for file in version.files if not core.files.has(file)})),

@@ -34,6 +34,7 @@ from fog_coordinator.lifecycle.consistency import agree
 from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.lifecycle.pausing import halt, resume
 from fog_coordinator.lifecycle.vocabulary import note_layout
+from fog_coordinator.models.lineage import inherited_account
 from fog_coordinator.placement.eligible import role_needs
 from fog_coordinator.placement.free import free_tasks
 from fog_coordinator.serving.adopted import adopt_cuts, adopted_serving
@@ -288,6 +289,7 @@ class Adoption:
         entry, idle = fleet_state.book.get(name), self._is_idle(table)
         if entry is None:
             entry = fleet_state.book.add(new_job(now, table, file, method))
+            entry.job.inherited = inherited_account(table.spec, fleet_state.models)
             fleet_state.log(now, entry.job, f"taken over from {node}: this coordinator did not know it")
         else:
             fleet_state.log(now, entry.job, f"placement taken over from {node}: this coordinator had an older one")

@@ -11,7 +11,7 @@ from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.anomalies import Threshold
 from fog_common.wire.api.jobs import ModelCard, SourceInputs
 from fog_common.wire.types import LARGEST
-from fog_coordinator.accounts.privacy import job_privacy
+from fog_coordinator.accounts.privacy import job_account, job_privacy
 from fog_coordinator.state.job_table import Entry
 from fog_learning.core.anomaly_scores import THRESHOLD
 from fog_learning.core.model_card import job_card
@@ -26,13 +26,15 @@ def card(entry: Entry, kept: int = 0, last: Iterable[RoundRecord] = ()) -> Model
     sources = _sources(entry) if entry.method.branches else {}
     names = job.classes.names if job.classes is not None and len(job.classes.names) == job.classes.outputs else ()
     known = job_card(job.id, file, job.classes.outputs if job.classes is not None else None, job.inputs, names, job.weights)
+    privacy = job_privacy(entry, max((record.round for record in last), default=0))
     return replace(
         known,
         inputs=job.inputs if sources else known.inputs,
         sources=sources,
         scales={node: scale_of(moments) for node, moments in sorted(job.own_moments.items())},
         versions=job.versions,
-        privacy=job_privacy(entry, max((record.round for record in last), default=0)),
+        privacy=privacy,
+        lineage=job_account(entry, privacy) if job.inherited or file.privacy.dp else UNSET,
         owner=UNSET if own_terms(file) is None else "",
         threshold=_threshold(entry, kept, last) if file.finds_anomalies else UNSET,
     )

@@ -17,6 +17,7 @@ from fog_coordinator.files.holdings import Holdings
 from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.models.card import card
 from fog_coordinator.models.checks import CheckOutcome
+from fog_coordinator.models.lineage import inherited_account
 from fog_coordinator.models.registry import check_of, needs_torch
 from fog_coordinator.models.results import ResultFiles
 from fog_coordinator.models.uses import model_uses
@@ -56,6 +57,8 @@ class Registrar:
         self._spared = {version.ref for version in self._models}
         self._spared_until: float | None = None
         files.claims.append(self._digests)
+        for job in fleet_state.book.jobs:  # those of older releases have no account
+            job.inherited = job.inherited or inherited_account(job.spec, self._models)
 
     def add(self, now: float, version: ModelVersion) -> ModelVersion:
         """Give a version its number, and remove those that it pushes out."""

@@ -98,6 +98,7 @@ class Entry:
         "kept",
         "log",
         "newcomers",
+        "noise",
         "quotes",
         "regroup_at",
         "reported",
@@ -117,6 +118,8 @@ class Entry:
         self.quotes = Quotes(self.log)
         self.tally = Tally(counts)
         """Counters of the job's workers."""
+        self.noise: set[tuple[float, float]] = set()
+        """The kinds of noise that are known to be in `Job.rdp`."""
         self.kept = self._counters()
         """As the journal has them."""
         self.reported = False

@@ -20,6 +20,7 @@ from fog_common.wire.messages import Placement
 from fog_common.wire.modules import ShippedModule, pinned_module
 from fog_common.wire.own_models import OwnLack
 from fog_common.wire.planes import Planes
+from fog_common.wire.privacy import LineageAccount, RdpCurve
 from fog_common.wire.serving import MAX_BATCH, StoredFile
 from fog_common.wire.types import (
     FEW,
@@ -238,6 +239,10 @@ class Job(Struct, dict=True):
     """Round after which it was paused, by the table from which it was taken over; 0 once its root has reported a round."""
     epsilon_spent: Amount | UnsetType = UNSET
     """The most that a node has reported."""
+    rdp: RdpCurve | UnsetType = UNSET
+    """With differential privacy, a bound on its Rényi curve on any node: zeros before the first report, and UNSET if a node's noise is unknown."""
+    inherited: LineageAccount | UnsetType = UNSET
+    """The privacy account of the models from which it starts."""
     simulated: bool | UnsetType = UNSET
     """It is private, and has run on simulated nodes."""
     tree: Whole | UnsetType = UNSET

@@ -77,6 +77,8 @@ def _lines(loop: LoopStatus) -> list[str]:
     lines = [f"{loop.model}: {loop.state}; {loop.line}"]
     if loop.accuracy is not None:
         lines.append(f"  accuracy of the served version: {loop.accuracy:.3f}")
+    if loop.privacy:
+        lines.append(f"  privacy of the served version: {loop.privacy.text}")
     for cycle in loop.cycles[-CYCLES_SHOWN:]:
         lines.append(f"  cycle {cycle.number}, {moment(cycle.started_at)}, from {loop.model}:{cycle.parent}: {cycle.reason}")
         lines.append(f"    {cycle.phase}{cycle.outcome and ': '}{cycle.outcome}")

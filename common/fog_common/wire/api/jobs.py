@@ -18,7 +18,7 @@ from fog_common.wire.api.serving import ServingShown
 from fog_common.wire.api.slots import EvaluatedPeer, NodeRatings, OwnModelShown, PairsShown, PeerModelShown, SlotShown
 from fog_common.wire.inputs import Inputs, Scale
 from fog_common.wire.modules import ShippedModule
-from fog_common.wire.privacy import JobPrivacy
+from fog_common.wire.privacy import JobPrivacy, LineageAccount
 from fog_common.wire.types import Whole
 
 
@@ -404,6 +404,8 @@ class ModelCard(Struct, frozen=True, kw_only=True):
     threshold: Threshold | UnsetType = UNSET
     """With `loss: reconstruction`, unless no round of the job was evaluated."""
     privacy: JobPrivacy | UnsetType = UNSET
+    lineage: LineageAccount | UnsetType = UNSET
+    """Of a job with differential privacy, or one that starts from given weights. Read `privacy.lineage` for the guarantee."""
 
 
 class JobResult(Struct, frozen=True, kw_only=True):

@@ -8,6 +8,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.ids import Id
 from fog_common.wire.api.rollouts import LabelGate
+from fog_common.wire.privacy import JobPrivacy
 from fog_common.wire.types import Finite, Text, Whole, Word
 
 CyclePhase = Literal["training", "exporting", "gating", "promoted", "rejected", "failed", "stopped"]
@@ -76,6 +77,8 @@ class LoopStatus(Struct, frozen=True, kw_only=True):
     gate: LabelGate
     cycles: tuple[Cycle, ...]
     """The last ones, oldest first."""
+    privacy: JobPrivacy | UnsetType = UNSET
+    """Of the served version, if it was trained with secure aggregation or differential privacy."""
 
 
 class LoopList(Struct, frozen=True, kw_only=True):

@@ -30,6 +30,21 @@ export const measure = known((value, unit, factor = 1) => `${(value * factor).to
 export const bitRate = known((bytes) => (bytes < 125e3 ? `${(bytes / 125).toFixed(0)} kbit/s` : `${(bytes / 125e3).toFixed(1)} Mbit/s`));
 export const progress = ({ done_bytes: done, size_bytes: all, left_s: left }) =>
   `${size(done)} of ${size(all)}${left == null ? "" : `, about ${duration(left)} left`}`;
+/** The guarantee of a private job or version together with its ancestors; "" without any. */
+export function lineageText({ lineage, unit }) {
+  if (!lineage) return "";
+  const { epsilon, delta, jobs, unprotected, public: assumed } = lineage;
+  const some = (names) => names.join(", ") + (names.length >= 4 ? " and maybe others" : "");
+  const bound = `ε at most ${epsilon} per ${unit} (δ ${delta}) over the ${jobs} private jobs of its lineage`;
+  return [
+    unprotected.length > 0 && `there is no guarantee for the rows seen by ${some(unprotected)}`,
+    epsilon == null && `there is no ε for the ${jobs} jobs of its lineage, since some protect rows and others nodes`,
+    epsilon != null && jobs > 1 && `${unprotected.length ? "otherwise" : "the model has"} ${bound}`,
+    assumed.length > 0 && `the weights ${some(assumed)} count as public`,
+  ]
+    .filter(Boolean)
+    .join("; ");
+}
 export const moment = known((at) => new Date(at * 1000).toLocaleString("sv")); // Swedish dates are ISO dates
 export const day = (at) => moment(at).slice(0, 10);
 export const byName = new Intl.Collator("en", { numeric: true }).compare;

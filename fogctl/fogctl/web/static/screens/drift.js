@@ -1,7 +1,7 @@
 // Drift and labels of a serving job's nodes, and the loop that retrains its model.
 import { Action } from "../action.js";
 import { post } from "../api.js";
-import { figure, moment } from "../format.js";
+import { figure, lineageText, moment, short } from "../format.js";
 import { html } from "../preact.js";
 import { Card, Table, badge, jobLink, nodeLink, notice, sentence } from "../widgets.js";
 
@@ -27,7 +27,8 @@ export function Drift({ serving }) {
 }
 
 export function Loop({ loop }) {
-  const { model, state, cycles } = loop;
+  const { model, state, cycles, privacy } = loop;
+  const spent = privacy?.unit && [lineageText(privacy), `its own job spent ε ${short(privacy.epsilon_spent)} per ${privacy.unit}`];
   const stop = html`
     <${Action} name="Stop" subject="the loop of ${model}" about="A cycle that is under way ends. Serving and capture go on."
       command=${() => ["loop", "stop", model]} run=${() => post("loop.stop", { model })} />`;
@@ -40,7 +41,10 @@ export function Loop({ loop }) {
   ];
   return html`
     <${Card} name="Loop of ${model}" tools=${[badge(state), stop]}>
-      <div class="body"><p>${sentence(loop.line)}</p></div>
+      <div class="body">
+        <p>${sentence(loop.line)}</p>
+        ${spent && html`<p>Privacy of the served version: ${spent.filter(Boolean).join("; ")}.</p>`}
+      </div>
       ${cycles.length > 0 && html`<${Table} rows=${[...cycles].reverse()} first=${5} id=${(row) => row.number} columns=${columns} />`}
     <//>`;
 }

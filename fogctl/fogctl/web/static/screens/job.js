@@ -2,7 +2,7 @@
 import { Action } from "../action.js";
 import { download, loadJob, get, post, usePoll } from "../api.js";
 import { Curves } from "../chart.js";
-import { byName, count, duration, errorBar, figure, hasEnded, joules, metric, percent, progress, short, size, title } from "../format.js";
+import { byName, count, duration, errorBar, figure, hasEnded, joules, lineageText, metric, percent, progress, short, size, title } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Tree } from "../tree.js";
 import { Card, Heading, Table, empty, meter, nodeLink, notice, pending, select, sentence, tiles, tone } from "../widgets.js";
@@ -42,7 +42,8 @@ function shares(status, usage) {
   const gain = (each) => (each ? `${each.pooled_rounds ? "~" : ""}${figure(each.gain)}` : "–");
   const share = (each) => (each?.share == null ? "–" : meter(Math.max(0, each.share), percent(each.share)));
   const pooled = [...worth.values()].some((each) => each.pooled_rounds) ? " ~ marks a share of its cluster's gain." : "";
-  const note = worth.size > 0 && `Gain is how much a node has improved the ${status.contributions.metric}.${pooled}`;
+  const caveat = status.contributions?.by === "shapley" ? " A node that does not train can get a large Shapley share." : "";
+  const note = worth.size > 0 && `Gain is how much a node has improved the ${status.contributions.metric}.${caveat}${pooled}`;
   const columns = [
     ["Node", (row) => nodeLink(row.node)],
     ["Role", (row) => [...roles.get(row.node)].join(", ") || "–"],
@@ -88,6 +89,7 @@ function training(status) {
     ["F1", (each) => meter(each.f1, figure(each.f1))],
   ];
   return html`
+    ${privacy && notice(lineageText(privacy))}
     ${tiles([
       ...status.headline
         .slice(0, 3)
@@ -100,7 +102,7 @@ function training(status) {
       ["Bytes", size(bytes.total), `${size(bytes.up)} up, ${size(bytes.d2d)} D2D`],
       carried && ["Sent on the links", size(carried.sent), `${size(carried.received)} received, ${size(carried.downloaded)} downloaded`],
       ["Energy", joules(energy.value), energy.source && `for training, ${energy.source}`],
-      privacy?.epsilon_spent != null && ["Privacy spent", `ε ${short(privacy.epsilon_spent)}`, `per ${privacy.unit}`],
+      privacy?.epsilon_spent != null && ["Privacy spent", `ε ${short(privacy.epsilon_spent)}`, `per ${privacy.unit}, by this job`],
     ])}
     ${placed(status)}
     ${status.budgets.length > 0 && html`<${Card} name="Budgets"><${Table} rows=${status.budgets} columns=${budgets} /><//>`}
