@@ -29,7 +29,8 @@ def contribution_lines(report: ContributionReport) -> list[str]:
     ]
     pooled = ["~ the members of a cluster share its value by their examples"] * any(each.pooled_rounds for each in report.nodes)
     table = listing(("node", "gain", "share", "rounds", "sent", "received", "J, with idle"), rows)
-    return [f"how much each node has improved the {report.metric}, by {RULES.get(report.by, report.by)}", *table, *pooled]
+    caveat = ["a node that does not train can get a large share; see `fogctl docs contributions`"] * (report.by == "shapley")
+    return [f"how much each node has improved the {report.metric}, by {RULES.get(report.by, report.by)}", *table, *caveat, *pooled]
 
 
 def contribution_csv(report: ContributionReport) -> list[str]:

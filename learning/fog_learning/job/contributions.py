@@ -11,8 +11,9 @@ ValuationRule = Literal["shapley", "leave_one_out"]
 
 class Contributions(Struct, frozen=True, forbid_unknown_fields=True):
     by: ValuationRule = "shapley"
-    """`shapley` is a node's mean gain over the orders in which the updates could be added, so the values add up to the round's gain. `leave_one_out`
-    is what the round's model loses without the node. It is cheaper, but values nodes with similar data near zero."""
+    """`shapley` is a node's mean gain over the orders in which the updates could be added, so the values add up to the round's gain. If the nodes'
+    data differ, it can reward a node that does not train. `leave_one_out` is what the round's model loses without the node. It is cheaper and exposes
+    such a node, but values nodes with similar data near zero."""
     permutations: Annotated[int, Meta(ge=2, le=10_000)] = 16
     """For `shapley`, the number of orders that are sampled. Each costs up to one evaluation for each node. If evaluating all subsets of the nodes
     costs no more, the values are exact."""

@@ -39,6 +39,15 @@ def test_wrong_labels_lower_a_nodes_value():
     assert fog_contributions.rank_correlation(values, range(8, 0, -1)) >= 0.9
 
 
+def test_among_unlike_nodes_shapley_rewards_unchanged_weights_and_leave_one_out_does_not():
+    shapley, left_out = (
+        fog_contributions.shares(fog_contributions.reported(way, 2, seed=0, last_node=fog_contributions.UNCHANGED, partition="shards"))
+        for way in (fog_contributions.SAMPLED, fog_contributions.LEFT_OUT)
+    )
+    assert shapley[-1] > max(fmean(shapley[:-1]), 10)
+    assert left_out[-1] == min(left_out) < 0
+
+
 @pytest.mark.parametrize(
     "sections",
     [{}, {"aggregation": "median"}, {"participation": {"count": 3}}, {"compression": {"up": {"topk": 0.1}}}, {"method": {"name": "fog"}}, CLUSTERS],
