@@ -22,6 +22,7 @@ from fog_agent.node.gauges import Gauges
 from fog_agent.node.ledgers import check_budgets
 from fog_agent.node.providers import providers_text
 from fog_agent.node.state import StateDir
+from fog_agent.node.withheld_errors import WithheldError, recorded
 from fog_common.bus.base import BusEvent, Connected, Disconnected
 from fog_common.bus.mqtt import MqttBus
 from fog_common.energy.reader import ON_MAINS
@@ -58,6 +59,7 @@ def check(config: AgentConfig, as_json: bool = False, questions: Sequence[str] =
         ("http", _http),
         ("identity", _identity),
         ("broker", _broker),
+        ("errors", _withheld_errors),
     ):
         try:
             results[name] = look(config)
@@ -68,7 +70,7 @@ def check(config: AgentConfig, as_json: bool = False, questions: Sequence[str] =
         print(envelope.failed(worst, worst.exit_code) if worst else envelope.ok(msgspec.to_builtins(results)))  # noqa: T201
     else:
         for key, value in results.items():
-            lines = [each.text for each in value if isinstance(each, Contents)] if isinstance(value, list) else [str(value)]
+            lines = [each.text for each in value if isinstance(each, Contents | WithheldError)] if isinstance(value, list) else [str(value)]
             shown = [printable(line) for line in lines] or [printable(", ".join(value)) or "none"]
             print(f"{key:<10} {f'{chr(10):<12}'.join(shown)}")  # noqa: T201
         for problem in problems:
@@ -180,6 +182,18 @@ def _sensors(config: AgentConfig, gauges: Gauges, measured: dict[str, float]) ->
     found = [form.format(measured[name]) for name, form in forms.items() if name in measured]
     found += [text for subject, text in gauges.warnings.items() if text and subject != "energy"]
     return "; ".join(found) or ("none for temperature or battery" if config.metrics else "off (`metrics: false`)")
+
+
+def _withheld_errors(config: AgentConfig) -> list[WithheldError]:
+    """The full texts of errors that jobs could not report. They are past, and so no problem of this check."""
+    folders = {state_dir(config)} if config.state_dir else {state_dir(config), SERVICE_STATE}
+    found = []
+    for folder in sorted(folders):
+        try:
+            found += recorded(folder)
+        except ConfigError as error:
+            os.write(2, f"fog-agent: {error}\n".encode())
+    return found
 
 
 def _current(config: AgentConfig) -> AgentConfig:

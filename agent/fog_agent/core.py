@@ -32,7 +32,7 @@ from fog_common.wire.data_stats import StatsAnswer, StatsQuery
 from fog_common.wire.devices import DeviceTable
 from fog_common.wire.enrolment import Renewal
 from fog_common.wire.link import LinkKind, TransferState
-from fog_common.wire.logs import LogPiece, LogQuery
+from fog_common.wire.logs import PRIVATE_LOG, LogPiece, LogQuery
 from fog_common.wire.messages import (
     MOST_WARNINGS,
     WARNING_LENGTH,
@@ -563,8 +563,11 @@ class AgentCore:
         self._assignments.on_files()
 
     def _log_answer(self, query: LogQuery) -> Effect:
-        if not self._supervisor.limits.policy.logs:
+        policy = self._supervisor.limits.policy
+        if policy.logs is False:
             return Speak(LogPiece(self.node, query.ticket, refusal="policy.logs is false in its agent's configuration"))
+        if policy.logs is None and policy.privacy_budgets:
+            return Speak(LogPiece(self.node, query.ticket, refusal=PRIVATE_LOG))
         return SendLog(query, query.job in self.slots and self.slots[query.job].running)
 
     def _stats_refusal(self, query: StatsQuery) -> str:

@@ -267,7 +267,8 @@ class Daemon:
                     case do.UnsealPieces(digest) if self._config.identity is not None:
                         unseal_later(self._config.identity, self._state.folder, digest, self._inbox.put)
                     case do.SendLog(query, running):
-                        self._publish(do.Speak(LogFile(self._state.folder, query.job).piece(self._config.node, query, running)))
+                        file, allowed = LogFile(self._state.folder, query.job), bool(self._config.policy.logs)
+                        self._publish(do.Speak(file.piece(self._config.node, query, running, even_private=allowed)))
                     case do.MeasureData(asked):
                         measure_later(self._config, asked, self._inbox.put)
                     case do.Renew(certificate):

@@ -95,8 +95,9 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     max_kbit: Annotated[float, Meta(ge=16, le=1e9)] | None = None
     """The rate in kbit/s that training and downloads may use in each direction, all together. Heartbeats and serving are not limited. `null`
     means no limit."""
-    logs: bool = True
-    """Whether operators may read the logs of this node's workers with `fogctl job logs --node`. A log can contain values from the node's data."""
+    logs: bool | None = None
+    """Whether operators may read the logs of this node's workers with `fogctl job logs --node`. A log can contain values from the node's data,
+    and travels unsealed. `null` allows it unless the node has a privacy budget or the job has `privacy.dp`."""
     modules: ModuleTrust = ModuleTrust()
     """The shipped code (projects and modules) that may run here. Nothing is trusted by default. Trusted code runs with all the rights of the
     worker."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from fog_common.wire.link import DOWNLOADED
@@ -91,7 +91,8 @@ def _state(slot: Slot, now: float) -> WorkerState:
         return replace(slot.state, age_s=max(0.0, now - slot.state_at), start_s=slot.start_s)
     if slot.refused:
         problems = slot.state.problems if slot.state is not None and slot.state.problems else (slot.reason,)
-        return WorkerState(slot.job, slot.incarnation, "refused", problems=problems, given_up=slot.given_up)
+        details = UNSET if slot.state is None else slot.state.error_details
+        return WorkerState(slot.job, slot.incarnation, "refused", problems=problems, given_up=slot.given_up, error_details=details)
     waited_s = max(0.0, now - slot.since)
     if slot.retry_at > now:
         return WorkerState(slot.job, slot.incarnation, "exited", problems=(slot.reason,), waited_s=waited_s, retry_s=slot.retry_at - now)

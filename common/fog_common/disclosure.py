@@ -12,11 +12,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from errno import errorcode
 from typing import Final
 
 from fog_common.errors import FogError, Refused
 
 WITHHELD: Final = "an error whose text may quote private rows"
+SEE_CHECK: Final = "run `fog-agent check` on the node for the details"
 PUBLIC_PREFIX: Final = "privacy.dp:"
 """A text that begins with it explains a rule of differential privacy, and must hold nothing from the rows."""
 
@@ -69,7 +71,16 @@ def problem_of(error: BaseException, *, reads_rows: bool = True) -> Problem:
         return public(text)
     if isinstance(error, FogError):
         return as_problem(text)
+    if isinstance(error, OSError) and (code := errorcode.get(error.errno or 0)):
+        return Problem(text, f"{kind} ({code})")
     return Problem(text, f"{kind} (out of memory)" if "out of memory" in text or "allocate memory" in text else kind)
+
+
+def named_problem_of(error: BaseException) -> Problem:
+    """As `problem_of` for an exception that is not ours, with its type before its text."""
+    problem = problem_of(error)
+    text = f"{type(error).__name__}: {problem}" if problem else type(error).__name__
+    return public(text) if problem.public == problem else Problem(text, problem.public)
 
 
 def framed(before: str, text: str, after: str = "") -> Problem:

@@ -192,12 +192,16 @@ class Core:
 
     def on_heartbeat(self, now: float, beat: Heartbeat) -> None:
         self.begin(now)
-        before = workers_of(self.registry.get(beat.node))
+        known = self.registry.get(beat.node)
+        before, reports = workers_of(known), known.workers if known else {}
         node = self._intake.heartbeat(now, beat)
         if node is None:
             if not self.registry.known(beat):
                 self._identify(now, beat.node, beat.site)
             return
+        if (keys := self.credentials.keys) is not None:
+            for name, worker in node.workers.items():
+                self.callers.error_details.receive(keys, node.node, reports.get(name), worker)
         if (workers := workers_of(node)) != before:
             self._story.add(now, "heartbeat", node.node, text=", ".join(workers) or "no worker")
         self.adoption.ask(now, node)

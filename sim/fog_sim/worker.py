@@ -18,6 +18,7 @@ from fog_agent.worker.hosting import Prepared
 from fog_agent.worker.personalised_model import keep
 from fog_agent.worker.tickets import Tickets
 from fog_common.bus.base import BrokerConfig, BusEvent
+from fog_common.disclosure import problem_of, public
 from fog_common.energy.hardware import Board
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, OpError
@@ -51,6 +52,7 @@ WORKER_START_S: Final = 0.5
 STORY_SLOTS: Final = 64
 """Slots of the largest job whose hosts remember their last stimuli for debugging; these take much memory."""
 OUTSIDE: Final = "cell.air: this node has its own link, so its update cannot add up with those in the cell; select only nodes of the cell"
+UNMASKED: Final = public("cell.air: updates that add up in the air cannot be masked or accounted; remove the job's section `privacy`")
 FULL: Final = "[Errno 28] No space left on device"
 
 
@@ -290,13 +292,13 @@ class SimWorker:
         try:
             shared = self._shared = home.world.prepared(desired)
         except FogError as error:
-            self.core.on_refused(now, (str(error),))
+            self.core.on_refused(now, (problem_of(error, reads_rows=False),))
             return
         if shared.problems:
             self.core.on_refused(now, tuple(shared.problems))
             return
         if home.world.station and home.world.station.air and shared.job.privacy.protects:
-            self.core.on_refused(now, ("cell.air: updates that add up in the air cannot be masked or accounted; remove the job's section `privacy`",))
+            self.core.on_refused(now, (UNMASKED,))
             return
         if home.world.station and home.world.station.air and home.port.terminal is None and hosting.slots_of(desired, home.name)[0]:
             self.core.on_refused(now, (OUTSIDE,))
@@ -343,7 +345,7 @@ class SimWorker:
                     host, shared.job, self._guard or analog or shared.backend, compute, home.disk.files, partial(home.disk.log, self.job)
                 )
         except OpError as error:
-            why = str(error)
+            why = problem_of(error)
             home.later(seconds, self, lambda: self._op_failed(compute, why))
             return
         if station is not None:

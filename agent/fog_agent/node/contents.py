@@ -27,7 +27,7 @@ def open_later(sets: Mapping[str, str], on_event: Callable[[Opened], None]) -> N
 def opened(sets: Mapping[str, str], headers: bool = False) -> list[Contents]:
     """Contents of data sets, by name. Only their names if this machine lacks numpy, which reads them.
 
-    headers: of images and large arrays nothing else is read.
+    headers: of images and large arrays nothing else is read, and errors quote no value, as the announcement needs it.
     """
     readable = importlib.util.find_spec("numpy") is not None
     return [_opened(name, sets[name], headers) if readable else Contents(name) for name in sorted(sets)]
@@ -36,4 +36,6 @@ def opened(sets: Mapping[str, str], headers: bool = False) -> list[Contents]:
 def _opened(name: str, path: str, headers: bool) -> Contents:
     """Each set has a process of its own, so that one that needs more memory than there is ends only its reader."""
     output, failure = run_module("fog_learning.data.contents", name, path, *["headers"] * headers)
-    return Contents(name, problem=f"{path} cannot be opened: {failure}") if failure else msgspec.json.decode(output, type=Contents)
+    if not failure:
+        return msgspec.json.decode(output, type=Contents)
+    return Contents(name, problem=f"{path} cannot be opened: {failure.unsealed if headers else failure}")

@@ -26,7 +26,7 @@ def _measured(config: AgentConfig, query: StatsQuery) -> StatsAnswer:
         order = StatsOrder(config.node, query, path, "class_counts" in config.policy.withhold, identity)
         output, failure = run_module("fog_learning.data.stats.answer", given=msgspec.msgpack.encode(order))
         if failure:
-            raise ConfigError(f"its reader has ended: {failure}")
+            raise ConfigError(f"its reader has ended: {failure.unsealed}")
         return msgspec.msgpack.decode(output, type=StatsAnswer)
     except (ConfigError, msgspec.MsgspecError, UnicodeError) as error:
         return StatsAnswer(config.node, query.ask.ticket, refusal=printable(str(error), 500))

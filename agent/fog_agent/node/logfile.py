@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from fog_common.program.logs import with_stamp
-from fog_common.wire.logs import PIECE_BYTES, LogCursor, LogPiece, LogQuery
+from fog_common.wire.logs import PIECE_BYTES, PRIVATE_LOG, LogCursor, LogPiece, LogQuery
 from fog_common.wire.text import printable
 
 LOG_BYTES: Final = 1_000_000
@@ -24,22 +24,31 @@ class LogFile:
     def __init__(self, state_dir: Path, job: str) -> None:
         self._path = state_dir / "logs" / f"{job}.log"
         self._old = self._path.with_suffix(".log.old")
+        self._private_mark = self._path.with_suffix(".log.private")
+        self.private = False
+        """The lines from now on may quote private rows. A file beside the log says so for as long as the log exists."""
 
     def append(self, line: str) -> None:
         """A line that the disk does not take is lost; the worker goes on."""
         with contextlib.suppress(OSError), open(self._path, "ab") as file:
+            if self.private and not self._private_mark.exists():
+                self._private_mark.touch()
             file.write(f"{with_stamp(printable(line, LINE_BYTES))}\n".encode())
             file.flush()
             if file.tell() >= LOG_BYTES:
                 os.replace(self._path, self._old)
 
     def remove(self) -> None:
-        for path in (self._path, self._old):
-            with contextlib.suppress(OSError):
-                path.unlink()
+        with contextlib.suppress(OSError):  # the mark stays if a log does
+            for path in (self._path, self._old, self._private_mark):
+                path.unlink(missing_ok=True)
 
-    def piece(self, node: str, query: LogQuery, running: bool) -> LogPiece:
-        """The answer to a query, of at most PIECE_BYTES."""
+    def piece(self, node: str, query: LogQuery, running: bool, even_private: bool = False) -> LogPiece:
+        """The answer to a query, of at most PIECE_BYTES. even_private: the node's owner shares logs that may quote private rows."""
+        piece = self._piece(node, query, running)  # first, because the mark is written before any line that needs it
+        return piece if even_private or not os.path.exists(self._private_mark) else LogPiece(node, query.ticket, refusal=PRIVATE_LOG)
+
+    def _piece(self, node: str, query: LogQuery, running: bool) -> LogPiece:
         try:
             with contextlib.ExitStack() as stack:
                 files: dict[int, BinaryIO] = {}

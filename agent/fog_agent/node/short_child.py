@@ -6,16 +6,19 @@ import subprocess
 import sys
 
 from fog_agent.supervised import exit_reason
+from fog_common.disclosure import Problem, public
 from fog_common.program.child import environment
 from fog_common.program.tether import tethered
 
 
-def run_module(module: str, *arguments: str, given: bytes = b"") -> tuple[bytes, str]:
+def run_module(module: str, *arguments: str, given: bytes = b"") -> tuple[bytes, Problem]:
     """Wait for `python -m MODULE`, which ends with this process; returns (its output, why it has failed or ''). given: its input."""
     command = tethered(sys.executable, "-m", module, *arguments)
     try:
         ended = subprocess.run(command, input=given, capture_output=True, check=False, env=environment())
     except OSError as error:
-        return b"", f"cannot start a process: {error.strerror or error}"
+        return b"", public(f"cannot start a process: {error.strerror or error}")
     lines = ended.stderr.decode(errors="replace").strip().splitlines()
-    return ended.stdout, exit_reason(ended.returncode, lines[-1] if lines else "") if ended.returncode else ""
+    if not ended.returncode:
+        return ended.stdout, public("")
+    return ended.stdout, Problem(exit_reason(ended.returncode, lines[-1] if lines else ""), exit_reason(ended.returncode))

@@ -19,22 +19,25 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from msgspec import Struct
 
 from fog_agent.config import AgentConfig
 from fog_agent.http.config import HttpConfig
+from fog_agent.node import withheld_errors
 from fog_agent.node.logfile import LINE_BYTES, LogFile
 from fog_agent.node.probes import memory_bytes, on_sd_card
 from fog_agent.process.forked import Forked
 from fog_agent.supervised import exit_reason
 from fog_agent.supervisor import CANNOT_START
 from fog_agent.worker import pipe
-from fog_agent.worker.frames import Assign, LinkTerms, State, Stop, Throttle, WorkerSetup
+from fog_agent.worker.error_filter import is_private
+from fog_agent.worker.frames import UNFIT, Assign, LinkTerms, State, Stop, Throttle, WorkerSetup
 from fog_common.bus.base import LinkStats
+from fog_common.disclosure import SEE_CHECK, without_values
 from fog_common.program.child import environment, resident_bytes
 from fog_common.program.logs import without_stamp
 from fog_common.program.tether import tethered
@@ -248,6 +251,7 @@ class _Worker:
         self._process: Process | None = None
         self._gone = threading.Event()
         self._nonsense = ""
+        self._runs_user_code = False
         self._last_lines: deque[str] = deque(maxlen=LAST_LINES)
         self.pid = 0
         self.has_children = False
@@ -258,6 +262,8 @@ class _Worker:
 
     def assign(self, desired: DesiredJob) -> None:
         self.has_children = "learner" in desired.spec or "strategy" in desired.spec
+        self._runs_user_code = _has_user_code(desired.spec)
+        self._log.private |= is_private(desired, self._setup.privacy_budgets)
         self._assignment.append(desired)
         self._orders.put(True)
 
@@ -287,7 +293,7 @@ class _Worker:
                 process = self._process = self._launch(self._theirs, log_fd)
                 self._theirs.close()
                 code = self._wait(process)
-            hint = self._nonsense or _hint(code, list(self._last_lines), kills)
+            hint = self._nonsense or self._outgoing(code, _hint(code, list(self._last_lines), kills))
         except Exception as error:  # any failure must reach the core as an end
             self.kill()
             code, hint = CANNOT_START, f"cannot start: {error}"
@@ -296,6 +302,14 @@ class _Worker:
         level, end = ("INFO", "stopped as asked") if self._stop and not code else ("WARNING", f"ended: {exit_reason(code, hint)}")
         self._log.append(f"{level} agent {setup.node}: the worker {end}")
         self._on_event(Ended(setup.job, setup.incarnation, code, hint))
+
+    def _outgoing(self, code: int, hint: str) -> str:
+        """Return the hint as it may leave the node. The end of the log stays here if the job is private, or if a user's code may have printed it."""
+        ours = code == UNFIT or not self._runs_user_code
+        if not hint or code == -signal.SIGKILL or (ours and not self._log.private):
+            return hint if code >= 0 else without_values(hint)
+        withheld_errors.record(Path(self._setup.state_dir), self._setup.job, f"its worker ended: {exit_reason(code, hint)}")
+        return f"its last output may quote rows; {SEE_CHECK}"
 
     @contextlib.contextmanager
     def _output(self) -> Iterator[int]:
@@ -388,6 +402,11 @@ def _hint(code: int, last_lines: list[str], kills: int | None) -> str:
             return "perhaps out of memory"
         return "out of memory (the kernel killed a process)" if now > kills else ""
     return " | ".join(last_lines if code < 0 else last_lines[-1:]) if code else ""
+
+
+def _has_user_code(spec: Mapping[str, Any]) -> bool:
+    """Whether the job has a Learner or a module of its user, in any section."""
+    return any(key in ("learner", "import", "module") or (isinstance(value, dict) and _has_user_code(value)) for key, value in spec.items())
 
 
 def oom_kills() -> int | None:

@@ -7,14 +7,15 @@ import logging
 import os
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_agent.policy import roles_on
-from fog_agent.worker.frames import WorkerSetup
+from fog_agent.worker.frames import UNFIT, WorkerSetup
 from fog_agent.worker.hosting import slots_of
+from fog_common.disclosure import as_problem
 from fog_common.errors import Refused
 from fog_common.files.folder import FileFolder
 from fog_common.files.project import unpack
@@ -32,9 +33,6 @@ from fog_learning.models import is_allowed
 from fog_learning.models.user_code import admit_module
 
 log = logging.getLogger(__name__)
-
-UNFIT: Final = 4
-"""Exit code of a light worker that cannot run a task which came later."""
 
 
 def first_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
@@ -161,5 +159,5 @@ def _peak_bytes() -> int:
 
 def _end(why: str) -> None:
     """End the worker, since a failed op would end the job. The next one refuses in its preflight, and the coordinator moves the task on."""
-    log.error("cannot run a task that moved here: %s", why)
+    log.error("cannot run a task that moved here: %s", as_problem(why).unsealed)  # the agent may report this line
     os._exit(UNFIT)

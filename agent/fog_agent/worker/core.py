@@ -26,12 +26,14 @@ from msgspec.structs import replace
 
 from fog_agent.worker import hosting
 from fog_agent.worker.checkpoint_queue import CheckpointQueue
-from fog_agent.worker.effects import Connect, Effect, Note, Prepare, Reslot, Subscribe, Trace, Unsubscribe
+from fog_agent.worker.effects import Connect, Effect, Note, Prepare, Reslot, Subscribe, Trace, Unsubscribe, Withhold
+from fog_agent.worker.error_filter import ErrorFilter
 from fog_agent.worker.figures import UsageCounter, WorkerFigures
 from fog_agent.worker.frames import State, WorkerSetup
 from fog_agent.worker.hosting import Prepared
 from fog_agent.worker.table_trust import ReadKeys, TableTrust
 from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, LinkStats, Received
+from fog_common.disclosure import problem_of
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, WireError
 from fog_common.runtime.effects import Changed, Compute, Listen, Persist, Raised
@@ -107,6 +109,7 @@ class WorkerCore:
         self._prepared: Prepared | None = None
         self._door: DeviceDoor | None = None
         self._refusals: tuple[str, ...] = ()
+        self._error_filter = ErrorFilter(setup)
         self._yields = ""
         self._unreached = ""
         """Reason for which the last attempt to reach the broker failed; '' while it is reached."""
@@ -210,7 +213,7 @@ class WorkerCore:
         try:
             host = hosting.host_of(setup, self.desired, prepared, self._table_trust.sealer)
         except FogError as error:
-            self.on_refused(now, (str(error),))
+            self.on_refused(now, (problem_of(error, reads_rows=False),))
             return
         self._move("prepared")
         self.host, self._prepared, self._refusals = host, prepared, ()
@@ -241,7 +244,7 @@ class WorkerCore:
     def on_refused(self, now: float, problems: tuple[str, ...]) -> None:
         """This node cannot run the job. problems: reasons, each as a sentence for a person."""
         self._move("refused")
-        self._refusals, self._urgent = problems, True
+        self._refusals, self._urgent = tuple(map(self._outgoing, problems)), True
 
     def on_ran(self, now: float, compute: Compute, outputs: dict[str, Any], numbers: Numbers, seconds: float) -> None:
         """The op is done. outputs: its values by name; those of `compute.into` are in the host's refs already. seconds: its duration."""
@@ -259,7 +262,7 @@ class WorkerCore:
     def on_failed(self, now: float, compute: Compute, why: str) -> None:
         """The op raised an error. why: its text, for a person."""
         self.figures.ops -= 1
-        self._hosted.on_failed(now, compute, why)
+        self._hosted.on_failed(now, compute, self._outgoing(why))
 
     def on_withdrawn(self, compute: Compute) -> None:
         """The op had not begun, and will not run."""
@@ -350,6 +353,13 @@ class WorkerCore:
     def _hosted(self) -> Host:
         assert self.host is not None, f"no host in phase {self.phase}"
         return self.host
+
+    def _outgoing(self, error: str) -> str:
+        """Return the form of an error that may leave the node, and keep the full text here if that is another."""
+        assert self.desired is not None
+        if (text := self._error_filter.outgoing(error, self.desired, self._table_trust.keys)) != error:
+            self._effects.append(Withhold(str(error)))
+        return text
 
     def _move(self, event: str) -> None:
         self.phase = PHASES[self.phase, event]
@@ -459,6 +469,7 @@ class WorkerCore:
             weights=backend.weights if backend else "",
             layout=backend.layout if backend else "",
             frozen=prepared.frozen if prepared else UNSET,
+            error_details=self._error_filter.parcel,
             advanced=self._advanced or (host is not None and host.offering.settled),
             challenge=self._table_trust.challenge,
             epsilon_spent=self._epsilon_spent,

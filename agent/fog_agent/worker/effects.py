@@ -55,6 +55,12 @@ class Note(Struct, frozen=True):
     warning: bool = False
 
 
+class Withhold(Struct, frozen=True):
+    """Keep the full text of an error on the node, for `fog-agent check`."""
+
+    text: str
+
+
 class Trace(Struct, frozen=True):
     """An error of this program, for the log."""
 
@@ -63,5 +69,19 @@ class Trace(Struct, frozen=True):
 
 
 Effect = (
-    Prepare | Connect | Subscribe | Unsubscribe | Reslot | Note | Trace | State | PublishFrame | Compute | Withdraw | Persist | Respond | TakeLabels
+    Prepare
+    | Connect
+    | Subscribe
+    | Unsubscribe
+    | Reslot
+    | Note
+    | Withhold
+    | Trace
+    | State
+    | PublishFrame
+    | Compute
+    | Withdraw
+    | Persist
+    | Respond
+    | TakeLabels
 )

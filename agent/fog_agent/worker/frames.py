@@ -18,6 +18,8 @@ from fog_common.wire.link import TransferState
 from fog_common.wire.messages import DesiredJob, WorkerState
 
 METERED_KEEPALIVE_S: Final = 60
+UNFIT: Final = 4
+"""Exit code of a light worker that cannot run a task which came later."""
 
 
 class WorkerSetup(Struct, frozen=True, tag="setup"):

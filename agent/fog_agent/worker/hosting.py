@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from fog_agent.worker.effects import Note
 from fog_agent.worker.frames import WorkerSetup
+from fog_common.disclosure import framed, problem_of
 from fog_common.errors import FogError, OpError, WireError
 from fog_common.files.store import FileStore
 from fog_common.formats import CHECKPOINT_FORMAT, FORMAT
@@ -212,7 +213,7 @@ def preflight(job: JobFile, backend: Backend, roles: Collection[str] | None = No
             try:
                 backend.run(role.trial, role.name, {}, {})
             except FogError as error:
-                problems.append(str(error))
+                problems.append(problem_of(error))
     return problems
 
 
@@ -296,8 +297,10 @@ def run(
 
     on_begun: is called once an op that consumes an input has its values.
     """
+    reads_rows = True
     try:
         row = method_of(job).op(compute.op)  # a backend may know ops that the method does not name
+        reads_rows = row.rows or not (row.engine == "plain" or row.secrets)
         inputs = {name: host.refs.value(compute.task, ref, compute.epoch) for name, ref in compute.refs.items()}
         if on_begun is not None and CONSUME in compute.numbers:
             on_begun(compute)
@@ -313,5 +316,5 @@ def run(
         for name, handle in compute.into.items():
             host.refs.store(compute.task, handle, outputs[name], compute.epoch)
     except Exception as error:
-        raise OpError(f"{compute.op}: {error}") from error
+        raise OpError(framed(f"{compute.op}: ", problem_of(error, reads_rows=reads_rows))) from error
     return outputs, numbers

@@ -8,6 +8,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from fog_agent.worker.frames import WorkerSetup
+from fog_common.disclosure import framed, problem_of
 from fog_common.errors import OpError
 from fog_common.program.durable import write_durably
 from fog_common.runtime.effects import Compute
@@ -48,5 +49,5 @@ def keep(host: Host, job: JobFile, backend: Backend, desired: DesiredJob | None,
         name = desired.job if owner == node else f"{desired.job}.{owner}"
         write(name, own_file(card, node, job_of(job, peer.model or "").model, contents["own"], contents.get("shared")))
     except Exception as error:
-        raise OpError(f"the node's personalised model cannot be stored: {error}") from error
+        raise OpError(framed("the node's personalised model cannot be stored: ", problem_of(error, reads_rows=False))) from error
     return {}, {}

@@ -31,12 +31,12 @@ from msgspec.structs import replace
 
 from fog_agent.http.errors import HttpError
 from fog_agent.monitor.feedback import feedback_refusal
-from fog_agent.node import probes
+from fog_agent.node import probes, withheld_errors
 from fog_agent.worker import hosting, pipe
 from fog_agent.worker.backends import first_backend, with_providers
 from fog_agent.worker.checkpoint_store import CheckpointStore, CheckpointThread, Saved, SaveRefused, SaveUnfit, save_seconds
 from fog_agent.worker.core import WorkerCore
-from fog_agent.worker.effects import Connect, Note, Prepare, PublishReply, Reslot, Subscribe, TakeLabels, Trace, Unsubscribe
+from fog_agent.worker.effects import Connect, Note, Prepare, PublishReply, Reslot, Subscribe, TakeLabels, Trace, Unsubscribe, Withhold
 from fog_agent.worker.frames import Assign, LinkTerms, State, Stop, Throttle, WorkerSetup
 from fog_agent.worker.hosting import Prepared
 from fog_agent.worker.lanes import BUS_SHORT_S, Lender, OpLanes, Soon
@@ -48,6 +48,7 @@ from fog_agent.worker.tickets import NO_TASK, Tickets
 from fog_common.bus.base import Bus, BusEvent, Connected, Denied, Disconnected, LinkStats, OnEvent, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.deprecation import old_names
+from fog_common.disclosure import named_problem_of, problem_of
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, OpError, TooLarge
 from fog_common.files.folder import FileFolder
@@ -307,6 +308,8 @@ class Worker:
                             _log(note)
                     case Note():
                         _log(effect)
+                    case Withhold(text):
+                        withheld_errors.record(Path(self._setup.state_dir), self._setup.job, text)
                     case Trace(text, error):
                         log.error("%s", text, exc_info=error)
                     case Prepare(desired):
@@ -322,13 +325,14 @@ class Worker:
         return self._bus
 
     def _prepare(self, desired: DesiredJob) -> None:
+        built: Prepared | list[str]
         try:
             built = self._build(desired)
-        except FogError as error:
-            built = [str(error)]
+        except FogError as error:  # of the job's file or of a backend that cannot open; a preflight returns its problems
+            built = [problem_of(error, reads_rows=False)]
         except Exception as error:  # a broken node must report it instead of restarting for ever
             log.exception("preparing the job failed job=%s", desired.job)
-            built = [f"{type(error).__name__}: {error}"]
+            built = [named_problem_of(error)]
         now = time.monotonic()
         if isinstance(built, list):
             self.core.on_refused(now, tuple(built))
@@ -502,7 +506,7 @@ class Worker:
                     )
         except OpError as error:
             log.exception("op failed op=%s task=%s", compute.op, compute.task)
-            return OpFailed(compute, str(error))
+            return OpFailed(compute, problem_of(error))
         busy, duty = clock() - began, self._setup.duty
         if not self._setup.shares_machine:  # a night's pause says nothing of the node's speed
             busy = max(0.0, busy - (self._pacer.rested_s - rested_s))

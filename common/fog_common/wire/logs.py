@@ -10,6 +10,7 @@ from fog_common.ids import Id
 from fog_common.wire.types import Whole, Word
 
 PIECE_BYTES: Final = 64 * 1024
+PRIVATE_LOG: Final = "it may quote private rows; read it on the node, or set policy.logs: true there"
 LineCount = Annotated[int, Meta(ge=1, le=500)]
 
 

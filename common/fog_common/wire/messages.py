@@ -209,6 +209,8 @@ class WorkerState(Struct, frozen=True):
     """Random; the worker of a sealed job takes its first key only from a grant that repeats it, and so is not older than the worker."""
     frozen: Word | UnsetType = UNSET
     """Digest of the frozen base that the worker can leave out of the job's weights; see Inputs.frozen."""
+    error_details: SealedParcel | UnsetType = UNSET
+    """The full texts of its newest errors that quote values, for the coordinator alone (fog_common.sealing.error_details)."""
     epsilon_spent: Amount | UnsetType = UNSET
     """By this job on this node, under differential privacy."""
     dp_noise: Annotated[tuple[Noise, ...], Meta(max_length=FEW)] | UnsetType = UNSET

@@ -19,6 +19,7 @@ from fog_common.wire.messages import Reply, Request
 from fog_common.wire.proofs import CoordinatorStamp
 from fog_common.wire.versions import SEALS_SINCE
 from fog_coordinator.state.credentials import Credentials
+from fog_coordinator.state.error_details import ErrorDetailsTable
 from fog_coordinator.state.wall_clock import WallClock
 from fog_learning.core.model_card import without_words
 
@@ -44,6 +45,7 @@ class Callers:
         self._calls: OrderedDict[tuple[str, str], _Call] = OrderedDict()
         """(user, id) -> signed request, the oldest first."""
         self._now = 0.0
+        self.error_details = ErrorDetailsTable()
 
     def holder(self, user: str, id: str) -> Holder | None:
         """Of the certificate with which the request of that id is signed; None for an unsigned one."""
@@ -83,7 +85,7 @@ class Callers:
         call, keys = self._calls.get((user, reply.id)), self._credentials.keys
         if call is None or keys is None or reply.parcel is not None:
             return _without_words(reply) if self._credentials.seals else reply
-        reply = sealed_reply(keys, call.operator, session, reply.id, StampedReply(self._stamp, reply))
+        reply = sealed_reply(keys, call.operator, session, reply.id, StampedReply(self._stamp, self.error_details.completed(reply)))
         if call.changes:
             call.reply = reply
         return reply

@@ -14,6 +14,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from fog_common import disclosure  # `public` is a module of this package
+from fog_common.disclosure import Problem, problem_of
 from fog_common.wire.inputs import Scale
 from fog_learning.data.base import Columns, DataError, Dataset, NoData
 from fog_learning.data.idx import load_idx
@@ -72,11 +74,16 @@ def load_dataset(name: str, paths: Mapping[str, str], env: Mapping[str, str], co
         try:
             if place.exists():
                 return _noted(_as_wanted(_read(name, place, columns), columns))
+        except DataError as error:
+            raise _naming(name, error) from None
         except OSError as error:
-            raise DataError(f"data set {name}: {error.filename or place} cannot be read: {error.strerror or error}") from None
+            raise DataError(
+                f"data set {name}: {error.filename or place} cannot be read: {error.strerror or error}",
+                f"data set {name} cannot be read: {error.strerror or type(error).__name__}",
+            ) from None
     if name in _BUILT_IN and name not in paths:
         if columns.windows is not None:
-            raise DataError(f"data set {name} is no time series; name your table in data.name, or remove data.windows")
+            raise DataError(disclosure.public(f"data set {name} is no time series; name your table in data.name, or remove data.windows"))
         _refuse_image(name, columns)
         return _as_wanted(_BUILT_IN[name](columns), columns)
     where = (
@@ -84,7 +91,13 @@ def load_dataset(name: str, paths: Mapping[str, str], env: Mapping[str, str], co
         if searched
         else "not found: neither datasets: in the agent's configuration nor $FOGLEARN_DATA gives its location"
     )
-    raise NoData(f"data set {name} {where}; put its files there, or use a built-in one ({', '.join(_BUILT_IN)})")
+    raise NoData(disclosure.public(f"data set {name} {where}; put its files there, or use a built-in one ({', '.join(_BUILT_IN)})"))
+
+
+def _naming(name: str, error: DataError) -> DataError:
+    """Put the data set's name before the error's public form, which names no file."""
+    problem, title = problem_of(error), f"data set {name}"
+    return type(error)(Problem(problem, problem.public if problem.public.startswith(title) else f"{title}: {problem.public}", problem.unsealed))
 
 
 def _read(name: str, place: Path, columns: Columns) -> Dataset:
@@ -99,12 +112,15 @@ def _read(name: str, place: Path, columns: Columns) -> Dataset:
             return replace(dataset, scale=_constants(dataset))
     found = "it is another kind of file" if place.is_file() else f"found: {', '.join(map(_with_first, visible(folder)[:8])) or 'nothing'}"
     images = ", ".join(suffix[1:] for suffix in IMAGE_SUFFIXES)
-    raise DataError(f"data set {name}: {folder} holds no idx or npz file, no table and no folder of images per class, {images} ({found})")
+    raise DataError(
+        f"data set {name}: {folder} holds no idx or npz file, no table and no folder of images per class, {images} ({found})",
+        "it holds no idx or npz file, no table and no folder of images per class",
+    )
 
 
 def _refuse_image(name: str, columns: Columns) -> None:
     if columns.image != Columns().image:
-        raise DataError(f"data set {name} is no folder of image files; remove data.image from the job file")
+        raise DataError(disclosure.public(f"data set {name} is no folder of image files; remove data.image from the job file"))
 
 
 def _as_wanted(dataset: Dataset, columns: Columns) -> Dataset:

@@ -35,14 +35,17 @@ def check_room(where: object, size: int) -> None:
     """DataError for contents of more bytes than this machine has memory. where: the file or array."""
     if size > memory_bytes():
         raise DataError(
-            f"{where} unpacks to {size / 1e9:.1f} GB, this machine has {memory_bytes() / 1e9:.1f} GB of memory; divide it, or use a larger machine"
+            f"{where} unpacks to {size / 1e9:.1f} GB, this machine has {memory_bytes() / 1e9:.1f} GB of memory; divide it, or use a larger machine",
+            "it needs more memory than this machine has; divide it, or use a larger machine",
         )
 
 
 def check_numbers(where: object, dtype: np.dtype[Any]) -> None:
     """DataError for an array of anything but real numbers."""
     if dtype.kind not in "biuf":
-        raise DataError(f"{where} holds {_kind(dtype)}; accepted: whole numbers and floats")
+        raise DataError(
+            f"{where} holds {_kind(dtype)}; accepted: whole numbers and floats", "an array holds something else than whole numbers or floats"
+        )
 
 
 def _kind(dtype: np.dtype[Any]) -> str:
@@ -57,7 +60,10 @@ def for_torch(where: object, array: Array) -> Array:
     check_numbers(where, array.dtype)
     wider = next((np.dtype(target) for name, target in WIDER.items() if array.dtype.newbyteorder("=") == np.dtype(name)), None)
     if wider is not None and array.dtype.kind == "u" and array.size and array.max() > np.iinfo(wider).max:
-        raise DataError(f"{where} holds {array.max()}; the largest whole number accepted is {np.iinfo(wider).max}")
+        raise DataError(
+            f"{where} holds {array.max()}; the largest whole number accepted is {np.iinfo(wider).max}",
+            "an array holds a whole number that is too large",
+        )
     with np.errstate(over="ignore", invalid="ignore"):  # a value that becomes infinite is found later, with its place
         return np.ascontiguousarray(array, dtype=wider or array.dtype.newbyteorder("="))
 
@@ -89,7 +95,10 @@ def check_values(where: object, x: Array, offset: int = 0) -> None:
         if len(wrong):
             row, *place = wrong[0].tolist()
             value = float(x[first + row][tuple(place)])
-            raise DataError(f"{where}{[offset + first + row, *place]} is {value}, {unusable(value)}; correct or remove the row")
+            raise DataError(
+                f"{where}{[offset + first + row, *place]} is {value}, {unusable(value)}; correct or remove the row",
+                "an array holds NaN, infinity or a number that is too large; correct or remove the row",
+            )
 
 
 def exact_dtype(x: Array) -> str:

@@ -61,6 +61,8 @@ class Columns:
     """With `lazy`, the x of images and large arrays may be LazyRows. With `headers` it is not even checked, and only tells its shape."""
     holds_out: bool = field(default=True, kw_only=True)
     """False: files without a test part get an empty one."""
+    private: bool = field(default=False, kw_only=True)
+    """The names of the columns leave the node, and no row may: a table whose header may be a row is refused unless `features` names them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,15 +120,24 @@ class Dataset:
         object.__setattr__(self, "input_shape", tuple(self.train_x.shape[1:]))
         for part, x, y in (("training", self.train_x, self.train_y), ("test", self.test_x, self.test_y)):
             if len(x) != len(y):
-                raise DataError(f"data set {self.name}: {len(x)} {part} examples but {len(y)} labels ({self.origin})")
+                raise DataError(
+                    f"data set {self.name}: {len(x)} {part} examples but {len(y)} labels ({self.origin})",
+                    "the numbers of examples and of labels differ",
+                )
             if tuple(x.shape[1:]) != self.input_shape:
-                raise DataError(f"data set {self.name}: test examples have shape {tuple(x.shape[1:])}, training {self.input_shape} ({self.origin})")
+                raise DataError(
+                    f"data set {self.name}: test examples have shape {tuple(x.shape[1:])}, training {self.input_shape} ({self.origin})",
+                    "the test examples have another shape than the training examples",
+                )
             if len(y) and y.dtype.kind != "f" and (y.min() < 0 or y.max() >= self.classes):
-                raise DataError(f"data set {self.name}: {part} labels run from {y.min()} to {y.max()}, it has {self.classes} classes ({self.origin})")
+                raise DataError(
+                    f"data set {self.name}: {part} labels run from {y.min()} to {y.max()}, it has {self.classes} classes ({self.origin})",
+                    "a label is outside the range of the classes",
+                )
             if x.dtype.kind == "f" and isinstance(x, np.ndarray) and (np.isinf(x).any() if self.columns else not np.isfinite(x).all()):
-                raise DataError(f"data set {self.name}: {part} examples hold NaN or infinity ({self.origin})")
+                raise DataError(f"data set {self.name}: {part} examples hold NaN or infinity ({self.origin})", "an example holds NaN or infinity")
         if not len(self.train_y):
-            raise DataError(f"data set {self.name} has no training examples ({self.origin})")
+            raise DataError(f"data set {self.name} has no training examples ({self.origin})", "it has no training examples")
 
     @property
     def named(self) -> bool:

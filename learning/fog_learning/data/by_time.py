@@ -61,7 +61,8 @@ def slot_by_time(dataset: Dataset, own: Array, fraction: float) -> tuple[Array, 
     if not len(train):
         raise DataError(
             f"data set {dataset.name}: all {len(own)} windows of a node are held out or overlap one that is; use fewer nodes, another "
-            "data.partition, or a lower evaluation.holdout"
+            "data.partition, or a lower evaluation.holdout",
+            "all windows of a node are held out or overlap one that is; use fewer nodes, or a lower evaluation.holdout",
         )
     return train, held
 

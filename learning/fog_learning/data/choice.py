@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from fog_common.disclosure import public
 from fog_learning.data.base import Columns, DataError, Unclear
 from fog_learning.data.ids import ID
 from fog_learning.data.labels import natural
@@ -40,14 +41,19 @@ def named_places(file: Path, header: tuple[str, ...]) -> dict[str, int]:
     """Name -> place of the columns that have a name. DataError if two have the same."""
     named = Counter(column for column in header if not _UNNAMED.fullmatch(column))
     if twice := [column for column, count in named.items() if count > 1]:
-        raise DataError(f"{file} has several columns {twice[0]!r}; give each a unique name")
+        raise DataError(
+            f"{file} has several columns {twice[0]!r}; give each a unique name", "two columns have the same name; give each a unique name"
+        )
     return {column: at for at, column in enumerate(header) if column in named}
 
 
 def choose(file: Path, header: tuple[str, ...], columns: Columns) -> Choice:
     """Choose the columns of a training table as the job says. DataError if one is missing, and `Unclear` if the job must say more."""
     if not any(header):
-        raise DataError(f"{file} has no header; its first line must be the names of the columns (data.format.skip_rows skips a title)")
+        raise DataError(
+            f"{file} has no header; its first line must be the names of the columns (data.format.skip_rows skips a title)",
+            "the table has no header; its first line must be the names of the columns (data.format.skip_rows skips a title)",
+        )
     places, notes = named_places(file, header), []
     if columns.as_written:
         return _as_written(file, header, columns.label)
@@ -65,11 +71,17 @@ def choose(file: Path, header: tuple[str, ...], columns: Columns) -> Choice:
     ids = id_column(file, places, label, columns)
     features = columns.features or sorted((column for column in usable if column not in (label, ids)), key=natural)
     if missing := [column for column in features if column not in places]:
-        raise DataError(f"{file} has no column {', '.join(missing)}, which data.features names (found: {listed(header)})")
+        raise DataError(
+            f"{file} has no column {', '.join(missing)}, which data.features names (found: {listed(header)})",
+            f"the table has no column {', '.join(missing)}, which data.features names",
+        )
     if label in features:
-        raise DataError(f"data.features names {label}, which is the label")
+        raise DataError(public(f"data.features names {label}, which is the label"))
     if not features:
-        raise DataError(f"{file} has no feature columns " + (f"beside the label {label}" if label else f"(found: {listed(header)})"))
+        raise DataError(
+            f"{file} has no feature columns " + (f"beside the label {label}" if label else f"(found: {listed(header)})"),
+            "the table has no feature columns",
+        )
     if columns.id is None and ids in usable and not columns.features:
         notes.append(f"{file}: column {ids} is taken as the ids of the rows, and is not used as a feature; list it in data.features if it is one")
     chosen = {column: places[column] for column in features}
@@ -95,9 +107,12 @@ def id_column(file: Path, places: dict[str, int], label: str, columns: Columns) 
     if columns.id is None:
         return next((column for column in places if column.lower() == ID and column not in (label, *columns.features)), None)
     if columns.id not in places:
-        raise DataError(f"{file} has no column {columns.id}, which data.id names (found: {listed(places)})")
+        raise DataError(
+            f"{file} has no column {columns.id}, which data.id names (found: {listed(places)})",
+            f"the table has no column {columns.id}, which data.id names",
+        )
     if columns.id in (label, *columns.features):
-        raise DataError(f"data.id names {columns.id}, which is {'the label' if columns.id == label else 'in data.features'}")
+        raise DataError(public(f"data.id names {columns.id}, which is {'the label' if columns.id == label else 'in data.features'}"))
     return columns.id
 
 
@@ -105,18 +120,28 @@ def label_column(file: Path, columns: list[str], wanted: str | None) -> str:
     """Name of the label's column. DataError if it is missing or not clear."""
     if wanted is not None:
         if wanted not in columns:
-            raise DataError(f"{file} has no column {wanted}, which data.label names (found: {listed(columns)})")
+            raise DataError(
+                f"{file} has no column {wanted}, which data.label names (found: {listed(columns)})",
+                f"the table has no column {wanted}, which data.label names",
+            )
         return wanted
     candidates = [column for column in columns if column.lower() in LABEL_COLUMNS]
     if not candidates:
         raise Unclear(
             f"{file} has no label column; set data.label in the job file, or name one of its columns {', '.join(LABEL_COLUMNS)} (found: "
-            f"{listed(columns)})"
+            f"{listed(columns)})",
+            f"the table has no label column; set data.label in the job file, or name one of its columns {', '.join(LABEL_COLUMNS)}",
         )
     if len(candidates) > 1:
-        raise Unclear(f"{file}: the label may be {' or '.join(candidates)}; set data.label, and data.ignore for what must not be a feature")
+        raise Unclear(
+            f"{file}: the label may be {' or '.join(candidates)}; set data.label, and data.ignore for what must not be a feature",
+            "several columns may be the label; set data.label, and data.ignore for what must not be a feature",
+        )
     if candidates[0].lower() == "y" and len(columns) > 2 and "x" in map(str.lower, columns):
-        raise Unclear(f"{file}: {candidates[0]} may be the label, or a coordinate beside x; set data.label (columns: {listed(columns)})")
+        raise Unclear(
+            f"{file}: {candidates[0]} may be the label, or a coordinate beside x; set data.label (columns: {listed(columns)})",
+            "column y may be the label, or a coordinate beside x; set data.label",
+        )
     return candidates[0]
 
 

@@ -1,4 +1,7 @@
-"""`python -m fog_learning.data.contents NAME PATH [headers]`: what a data set holds, as JSON on standard output."""
+"""`python -m fog_learning.data.contents NAME PATH [headers]`: what a data set holds, as JSON on standard output.
+
+With `headers` it is for the agent's announcement, which is not sealed.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from fog_common.disclosure import SEE_CHECK, problem_of
 from fog_common.wire.contents import Contents
 from fog_learning.data import Columns, load_dataset, unpacked
 from fog_learning.data.base import DataError, Unclear
@@ -24,14 +28,17 @@ SHOWN: Final = 10
 
 
 def contents(name: str, path: str, headers: bool = False) -> Contents:
-    """Of the files at `path`, read as a job reads them that says nothing of columns. headers: leave images and large arrays unread."""
+    """Of the files at `path`, read as a job reads them that says nothing of columns. headers: leave images and large arrays unread,
+    and quote no value in an error."""
     import numpy as np
 
     try:
         dataset = load_dataset(name, {name: path}, {}, Columns(reading="headers") if headers else surveyed(name, path, Columns(reading="lazy")))
     except DataError as error:
-        unclear = isinstance(error, Unclear)
-        return Contents(name, notes=_of_table(Path(path).expanduser()) if unclear else (), problem=str(error), open=unclear)
+        unclear, problem = isinstance(error, Unclear), problem_of(error).unsealed if headers else str(error)
+        if problem != str(error):
+            problem += f"; {SEE_CHECK}"
+        return Contents(name, notes=_of_table(Path(path).expanduser(), headers) if unclear else (), problem=problem, open=unclear)
     counts = np.bincount(np.concatenate([dataset.train_y, dataset.test_y]), minlength=dataset.classes)
     names = dataset.class_names or tuple(map(str, range(dataset.classes)))
     return Contents(
@@ -58,7 +65,7 @@ def surveyed(name: str, path: str, columns: Columns) -> Columns:
     return replace(columns, input_shape=(found.input_shape[0], *DEFAULT_SIZE)) if found and large else columns
 
 
-def _of_table(place: Path) -> tuple[str, ...]:
+def _of_table(place: Path, announced: bool) -> tuple[str, ...]:
     """What a person needs to know of a table to say in a job how it is read; () for other files, and for a table that cannot be read."""
     try:
         if (files := table_files(place)) is None:
@@ -67,7 +74,8 @@ def _of_table(place: Path) -> tuple[str, ...]:
         table = source.read(dict.fromkeys(at for at, name in enumerate(source.names) if name))
     except (DataError, OSError):
         return ()
-    kinds = [f"{source.names[at][:30]} ({column.kind})" for at, column in table.columns.items() if column.kind != "number"]
+    names = source.names if source.names_certain or not announced else [str(at + 1) for at in range(len(source.names))]
+    kinds = [f"{names[at][:30]} ({column.kind})" for at, column in table.columns.items() if column.kind != "number"]
     return (*files.notes, *table.notes, f"{table.rows} rows" + (f", with numbers in all columns but {listed(kinds, SHOWN)}" if kinds else ""))
 
 

@@ -54,7 +54,10 @@ class DiskRows:
             else:
                 folder = os.environ.get("TMPDIR") or ("/var/tmp" if os.access("/var/tmp", os.W_OK) else tempfile.gettempdir())  # /tmp may be memory
                 if why := lack_of_room(FileFolder(Path(folder)), member.file_size):
-                    raise DataError(f"{self._where} cannot be unpacked into {folder} ({why}); write it with numpy.savez, or set $TMPDIR")
+                    raise DataError(
+                        f"{self._where} cannot be unpacked into {folder} ({why}); write it with numpy.savez, or set $TMPDIR",
+                        "an array cannot be unpacked; write it with numpy.savez, or set $TMPDIR",
+                    )
                 with tempfile.TemporaryFile(dir=folder) as copy:
                     shutil.copyfileobj(content, copy, PIECE_BYTES)
                     self._file, self._start = os.dup(copy.fileno()), header_bytes
@@ -72,5 +75,8 @@ class DiskRows:
             while got < end * size and (count := os.preadv(self._file, [raw[got : end * size]], offset + got)):
                 got += count
         if got != x.nbytes or os.fstat(self._file).st_mtime_ns != self._written:
-            raise DataError(f"{self._where} was overwritten while the job was reading it; write new data to another file, and rename that")
+            raise DataError(
+                f"{self._where} was overwritten while the job was reading it; write new data to another file, and rename that",
+                "a file was overwritten while the job was reading it; write new data to another file, and rename that",
+            )
         return self._convert(x)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from blake3 import blake3
 
+from fog_common.disclosure import Problem
 from fog_learning.data.base import DataError
 
 if TYPE_CHECKING:
@@ -37,13 +38,21 @@ def ids_of(where: object, values: Sequence[str] | Array) -> Array:
 
     texts = id_texts(where, values)
     if "" in texts:
-        raise DataError(f"{where}: the id of row {texts.index('')} is missing; complete or remove the row")
+        raise DataError(
+            f"{where}: the id of row {texts.index('')} is missing; complete or remove the row",
+            "the id of a row is missing; complete or remove the row",
+        )
     ids = np.fromiter(map(_number, texts), np.int64, len(texts))
     order = np.argsort(ids, kind="stable")
     again = np.flatnonzero(ids[order][1:] == ids[order][:-1])
     if len(again):
         one, other = (texts[row][:40] for row in order[again[0] : again[0] + 2])
-        raise DataError(f"{where}: id {one} appears twice{'' if one == other else f', once as {other}'}; each row needs a unique id")
+        raise DataError(
+            Problem(
+                f"{where}: id {one} appears twice{'' if one == other else f', once as {other}'}; each row needs a unique id",
+                "an id appears twice; each row needs a unique id",
+            ),
+        )
     return ids
 
 
@@ -54,7 +63,10 @@ def id_texts(where: object, values: Sequence[str] | Array) -> list[str]:
     if isinstance(values, np.ndarray):
         values = values[:, 0] if values.shape[1:] == (1,) else values
         if values.ndim != 1 or values.dtype.kind not in "iufUS":
-            raise DataError(f"{where} has dtype {str(values.dtype)[:40]} and shape {values.shape}; ids are one whole number or text per row")
+            raise DataError(
+                f"{where} has dtype {str(values.dtype)[:40]} and shape {values.shape}; ids are one whole number or text per row",
+                "the ids are not one whole number or text per row",
+            )
         values = [value.decode(errors="replace") if isinstance(value, bytes) else str(value) for value in values.tolist()]
     return [text.strip() for text in values]
 

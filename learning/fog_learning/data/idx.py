@@ -10,8 +10,10 @@ from math import prod
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 
+from fog_common.disclosure import Problem
 from fog_learning.data.arrays import check_room, turned
 from fog_learning.data.base import Columns, DataError, Dataset
+from fog_learning.data.errors import UNREADABLE
 from fog_learning.data.labels import of_array
 from fog_learning.data.parts import LabelledRows, assembled, refuse_columns, visible
 
@@ -34,7 +36,12 @@ def read_idx(path: Path, axes: int) -> Array:
         with _opened(path) as file:
             start = file.read(head)
             if len(start) < head or start[:4] != bytes((0, 0, 8, axes)):
-                raise DataError(f"{path} is not an idx file of bytes with {axes} axes; it begins with {start[:4].hex(' ') or 'nothing'}")
+                raise DataError(
+                    Problem(
+                        f"{path} is not an idx file of bytes with {axes} axes; it begins with {start[:4].hex(' ') or 'nothing'}",
+                        "a file is not in the idx format",
+                    ),
+                )
             shape = struct.unpack(f">{axes}I", start[4:])
             size, filled = prod(shape), 0
             check_room(path, size)
@@ -44,9 +51,12 @@ def read_idx(path: Path, axes: int) -> Array:
                 filled += len(piece)
             more = file.read(1)
     except (OSError, EOFError, zlib.error) as error:
-        raise DataError(f"{path} cannot be read: {getattr(error, 'strerror', None) or error}") from None
+        raise DataError(f"{path} cannot be read: {getattr(error, 'strerror', None) or error}", UNREADABLE) from None
     if filled != size or more:
-        raise DataError(f"{path} declares shape {shape} = {size} B but holds {'more' if more else f'{filled} B'}; download it again")
+        raise DataError(
+            f"{path} declares shape {shape} = {size} B but holds {'more' if more else f'{filled} B'}; download it again",
+            "an idx file has another size than it declares; download it again",
+        )
     return content.reshape(shape)
 
 
@@ -69,7 +79,10 @@ def load_idx(name: str, place: Path, columns: Columns) -> Dataset | None:
     refuse_columns(place, columns)
     if len(files) > 1 and name.lower() not in files:
         found = ", ".join(sorted(each["train", "images"].name for each in files.values()))
-        raise DataError(f"{place} holds several data sets ({found}); put each into its own folder")
+        raise DataError(
+            f"{place} holds several data sets ({found}); put each into its own folder",
+            "its folder holds several data sets; put each into its own folder",
+        )
     of_set = files[name.lower()] if len(files) > 1 else next(iter(files.values()))
     transposed = "emnist" in name.lower() or "emnist" in of_set["train", "images"].name.lower()
     parts = [_part(of_set, part, transposed, columns) for part in ("train", "test") if (part, "images") in of_set]
@@ -90,10 +103,10 @@ def _part(files: dict[tuple[str, str], Path], part: str, transposed: bool, colum
     images, labels = files[part, "images"], files.get((part, "labels"))
     if labels is None:
         wanted = images.name.removesuffix(".gz").replace("images", "labels").replace("idx3", "idx1")
-        raise DataError(f"{images} is here, but {wanted}[.gz] is not")
+        raise DataError(f"{images} is here, but {wanted}[.gz] is not", "the idx file with the labels is missing")
     x, y = read_idx(images, 3), read_idx(labels, 1)
     if len(x) != len(y):
-        raise DataError(f"{images} has {len(x)} images, {labels.name} {len(y)} labels")
+        raise DataError(f"{images} has {len(x)} images, {labels.name} {len(y)} labels", "the numbers of images and of labels differ")
     upright = (turned(x, (0, 2, 1)) if transposed else x)[:, None]
     return LabelledRows(
         images, upright, of_array(labels, y, columns.numbers), no_ids="idx files hold none; put the rows into an npz file with an array id"

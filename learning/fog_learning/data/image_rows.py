@@ -113,7 +113,7 @@ class ImageRows:
             size = min(sizes)
             advice = f"{self._place}: the images have {size[1]} x {size[0]} pixels; set data.image.size to what the model needs, such as 224"
             if self._columns.reading != "headers" and (prod(size) > MOST_PIXELS or len(self._files) * channels * prod(size) > memory_bytes()):
-                raise Unclear(advice)
+                raise Unclear(advice, "the images are large; set data.image.size to what the model needs")
             self._notes.append(advice)
         return ImageInput(size or min(sizes), 1 if channels == 1 else 3, section.fit or "crop")
 
@@ -160,9 +160,11 @@ class ImageRows:
     def _give_up(self, row: int, error: BadImage) -> None:
         self.broken[row], count = str(error), len(self._files)
         if self._columns.image.broken == "refuse" or count == 1:
-            raise DataError(f"{self._files[row]} {error}")
+            raise DataError(f"{self._files[row]} {error}", "an image cannot be read; correct or remove it")
         if len(self.broken) == count:
-            raise DataError(f"{self._place}: none of its {count} images can be read; {self._files[row].name} {error}")
+            raise DataError(
+                f"{self._place}: none of its {count} images can be read; {self._files[row].name} {error}", "none of its images can be read"
+            )
 
     def _stand_in(self, row: int) -> Array:
         """For a file that has gone or broken during the job, the nearest one of its folder, which has the same label."""
@@ -171,7 +173,10 @@ class ImageRows:
             if (pixels := self._pixels(other)) is not None:
                 log.warning("%s stands in for %s, which %s", self._files[other].name, file, self.broken[row])
                 return pixels
-        raise DataError(f"{file} {self.broken[row]}, and no other image of its folder is left; keep the files in place while a job runs")
+        raise DataError(
+            f"{file} {self.broken[row]}, and no other image of its folder is left; keep the files in place while a job runs",
+            "all images of a folder have gone or are damaged; keep the files in place while a job runs",
+        )
 
 
 def counted(files: list[Path]) -> str:

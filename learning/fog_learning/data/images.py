@@ -58,7 +58,9 @@ def asked_images(place: Path, columns: Columns, colour: bool) -> tuple[LabelledR
     classes = _classes(place) if place.is_dir() and not images_in(place) else {}
     files = [file for images in classes.values() for file in images] or (images_in(place) if place.is_dir() else [place])
     if not files:
-        raise DataError(f"{place} holds no image ({', '.join(IMAGE_SUFFIXES)}); if it has a CSV or npz file, name that file")
+        raise DataError(
+            f"{place} holds no image ({', '.join(IMAGE_SUFFIXES)}); if it has a CSV or npz file, name that file", "its folders hold no image"
+        )
     reader = ImageRows(place, files, columns, colour)
     rows = {file: row for row, file in enumerate(files) if row not in reader.broken}
     labels = _labels(place, classes, rows) if classes else None
@@ -111,7 +113,8 @@ def _classes(root: Path) -> dict[str, list[Path]]:
     if inner and not any("" in names for names in inner) and (shared := sorted(set.intersection(*inner))):
         raise DataError(
             f"{root}: the classes may be {', '.join([*classes][:3])} or the folders inside them, {', '.join(shared[:3])}; put the images into "
-            "CLASS/, or into train/CLASS/ and test/CLASS/"
+            "CLASS/, or into train/CLASS/ and test/CLASS/",
+            "it is unclear which folders are the classes; put the images into CLASS/, or into train/CLASS/ and test/CLASS/",
         )
     return classes
 
@@ -134,7 +137,10 @@ def _labels(root: Path, classes: dict[str, list[Path]], readable: Container[Path
 
     for folder in classes:
         if not folder.isprintable():  # bytes that are not UTF-8 are such characters, too
-            raise DataError(f"{root / folder}: the name of the folder, which is a class, is not readable text; rename it")
+            raise DataError(
+                f"{root / folder}: the name of the folder, which is a class, is not readable text; rename it",
+                "the name of a folder, which is a class, is not readable text; rename it",
+            )
     return Labels(
         np.repeat(np.arange(len(classes)), [sum(file in readable for file in images) for images in classes.values()]), tuple(map(word, classes))
     )

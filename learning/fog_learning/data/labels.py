@@ -70,7 +70,8 @@ def class_names(where: object, words: Iterable[str]) -> tuple[tuple[str, ...], i
     if all(_number(name) is not None for name in names):
         measured = next(name for name in sorted(names) if not _WHOLE.fullmatch(name))
         raise Unclear(
-            f"{where}: labels such as {measured[:40]} are measurements, not classes; set `loss: mse` to learn numbers, or name classes by words"
+            f"{where}: labels such as {measured[:40]} are measurements, not classes; set `loss: mse` to learn numbers, or name classes by words",
+            "the labels are measurements, not classes; set `loss: mse` to learn numbers, or name classes by words",
         )
     return tuple(sorted(names)), len(names)
 
@@ -90,19 +91,26 @@ def classes_of(where: object, y: Array) -> Labels:
         if not y.shape[1] or not ((y != 0).sum(1) == 1).all() or not (y.max(1, initial=0) == 1).all():
             raise Unclear(
                 f"{where} has shape {y.shape}, but not one 1 and otherwise 0 in each row; accepted: one class per row, or set `loss: "
-                "mse` to learn numbers"
+                "mse` to learn numbers",
+                "the labels are not one class per row; correct them, or set `loss: mse` to learn numbers",
             )
         return Labels(y.argmax(1).astype(np.int64), tuple(map(str, range(y.shape[1]))))
     if y.ndim != 1 or y.dtype.kind not in "biufUS":
-        raise DataError(f"{where} has dtype {str(y.dtype)[:40]} and shape {y.shape}; accepted: one whole number or word per row, or one-hot rows")
+        raise DataError(
+            f"{where} has dtype {str(y.dtype)[:40]} and shape {y.shape}; accepted: one whole number or word per row, or one-hot rows",
+            "the labels are not one whole number or word per row",
+        )
     values, index = np.unique(y.astype(np.uint8) if y.dtype.kind == "b" else y, return_inverse=True)
     try:
         words = tuple(word(value.decode() if isinstance(value, bytes) else str(value)) for value in values.tolist())
         "".join(words).encode()
     except (UnicodeError, ValueError) as error:
-        raise DataError(f"{where} holds a word that is not text: {error}") from None
+        raise DataError(f"{where} holds a word that is not text: {error}", "a label is not text") from None
     if "" in words:
-        raise DataError(f"{where}: the label of row {int(np.flatnonzero(index == words.index(''))[0])} is missing; complete or remove the row")
+        raise DataError(
+            f"{where}: the label of row {int(np.flatnonzero(index == words.index(''))[0])} is missing; complete or remove the row",
+            "a label is missing; complete or remove the row",
+        )
     return Labels(index.astype(np.int64), words)
 
 
@@ -111,7 +119,10 @@ def measures(where: object, y: Array) -> Array:
     import numpy as np
 
     if y.dtype.kind not in "biuf" or y.ndim not in (1, 2) or y.shape[1:] == (0,):
-        raise DataError(f"{where} has dtype {str(y.dtype)[:40]} and shape {y.shape}; accepted with `loss: mse`: numbers, (rows,) or (rows, outputs)")
+        raise DataError(
+            f"{where} has dtype {str(y.dtype)[:40]} and shape {y.shape}; accepted with `loss: mse`: numbers, (rows,) or (rows, outputs)",
+            "the labels are not numbers, which `loss: mse` learns",
+        )
     with np.errstate(over="ignore", invalid="ignore"):  # a value that becomes infinite is found in the next line
         y = np.ascontiguousarray(y[:, 0] if y.shape[1:] == (1,) else y, dtype=np.float64)
     check_values(where, y)
@@ -124,7 +135,9 @@ def values_of(where: object, labels: Labels) -> Array:
 
     for name in labels.words:
         if why := unusable(name):
-            raise DataError(f"{where}: the class {name[:40]!r} is {why}; `loss: mse` learns numbers")
+            raise DataError(
+                f"{where}: the class {name[:40]!r} is {why}; `loss: mse` learns numbers", "a class is not a usable number; `loss: mse` learns numbers"
+            )
     return np.array([float(name) for name in labels.words])[labels.index]
 
 

@@ -34,12 +34,14 @@ def load_npz(name: str, place: Path, columns: Columns) -> Dataset | None:
     if train is None:
         y = columns.label or "y"
         needed = f"the arrays x and {y}, or x_train and {y}_train" if columns.labelled else "the array x or x_train"
-        raise DataError(f"{files[0]} needs {needed}; it has {', '.join(_names(files[0])[:8]) or 'none'}")
+        raise DataError(f"{files[0]} needs {needed}; it has {', '.join(_names(files[0])[:8]) or 'none'}", f"the npz file needs {needed}")
     if files[1] is None:
         test = _part(files[0], "test", columns)
     elif (test := _part(files[1], "test", columns) or _part(files[1], "", columns)) is None:
         needed = f"the arrays x and {columns.label or 'y'}" if columns.labelled else "the array x"
-        raise DataError(f"{files[1]} needs {needed}; it has {', '.join(_names(files[1])[:8]) or 'none'}")
+        raise DataError(
+            f"{files[1]} needs {needed}; it has {', '.join(_names(files[1])[:8]) or 'none'}", f"the npz file of the test part needs {needed}"
+        )
     return assembled(name, place, train, test, holds_out=columns.holds_out)
 
 
@@ -52,7 +54,7 @@ def asked_arrays(file: Path, columns: Columns) -> tuple[LabelledRows, tuple[str,
             return part, _texts(file, names, f"id_{kind}" if kind else ID, len(part.x))
     x = next((name for name in names if name.lower() in ("x", "x_test")), names[0] if len(names) == 1 else None)
     if x is None:
-        raise DataError(f"{file} needs the array x; it has {', '.join(names[:8]) or 'none'}")
+        raise DataError(f"{file} needs the array x; it has {', '.join(names[:8]) or 'none'}", "the npz file needs the array x")
     part = LabelledRows(file, channels_first(for_torch(f"{file}, array {x}", _array(file, x, number=True))), None)
     return part, _texts(file, names, ID + x.lower().removeprefix("x"), len(part.x))
 
@@ -75,9 +77,14 @@ def _part(file: Path, kind: str, columns: Columns) -> LabelledRows | None:
         if x is not None and (y is not None or not columns.labelled):
             inputs, labels = _array(file, x, number=True, reading=columns.reading), None if y is None else _array(file, y)
             if labels is None and not inputs.shape:
-                raise DataError(f"{file}: {x} is a single number; it needs a row for each example")
+                raise DataError(
+                    f"{file}: {x} is a single number; it needs a row for each example", "an array is a single number; it needs a row for each example"
+                )
             if labels is not None and (not inputs.shape or labels.shape[:1] != inputs.shape[:1]):
-                raise DataError(f"{file}: {x} has shape {inputs.shape} and {y} {labels.shape}; they need the same number of rows")
+                raise DataError(
+                    f"{file}: {x} has shape {inputs.shape} and {y} {labels.shape}; they need the same number of rows",
+                    "the inputs and the labels need the same number of rows",
+                )
             groups = next((_array(file, key) for key in GROUP_KEYS if key in names), None) if kind == "train" else None
             if groups is not None and groups.shape != inputs.shape[:1]:
                 groups = None
@@ -92,10 +99,16 @@ def _ids(file: Path, name: str | None, rows: int, columns: Columns) -> tuple[Arr
     """(ids, ''), or (None, why there are none); DataError in place of the latter if the job names their array. name: its name in the file."""
     try:
         if name is None:
-            raise DataError(f"{file} has no array {columns.id or ID} beside x; name it with data.id (found: {', '.join(_names(file)[:8])})")
+            raise DataError(
+                f"{file} has no array {columns.id or ID} beside x; name it with data.id (found: {', '.join(_names(file)[:8])})",
+                "the npz file has no array of ids; name it with data.id",
+            )
         ids = ids_of(f"{file}, array {name}", _array(file, name))
         if len(ids) != rows:
-            raise DataError(f"{file}: x has {rows} rows and {name} {len(ids)}; they need the same number of rows")
+            raise DataError(
+                f"{file}: x has {rows} rows and {name} {len(ids)}; they need the same number of rows",
+                "the inputs and the ids need the same number of rows",
+            )
         return ids, ""
     except DataError as error:
         if columns.id is not None:
@@ -115,7 +128,7 @@ def _opened(file: Path, read: Callable[[zipfile.ZipFile], Any]) -> Any:
     except DataError:
         raise
     except Exception as error:  # zipfile, lzma, zlib and numpy each raise their own
-        raise DataError(f"{file} cannot be read as npz: {error or type(error).__name__}") from None
+        raise DataError(f"{file} cannot be read as npz: {error or type(error).__name__}", "a file cannot be read as npz") from None
 
 
 def _array(file: Path, name: str, number: bool = False, reading: str = "whole") -> Array:
@@ -136,7 +149,10 @@ def _array(file: Path, name: str, number: bool = False, reading: str = "whole") 
         lazy = reading != "whole" and size > LARGE_BYTES and (not by_column or reading == "headers")
         check_room(where, size // shape[0] if lazy else size)
         if not 0 <= size <= member.file_size or min(shape, default=0) < 0:
-            raise DataError(f"{where} declares shape {shape} = {size} B but holds {member.file_size} B; write it again")
+            raise DataError(
+                f"{where} declares shape {shape} = {size} B but holds {member.file_size} B; write it again",
+                "an array has another size than it declares; write it again",
+            )
         if lazy:
             from fog_learning.data.disk_rows import DiskRows
 

@@ -65,7 +65,8 @@ def chosen(place: Path, suffix: str) -> tuple[Path, Path | None] | None:
         return train[0], test[0]
     names = ", ".join(file.name for file in files[:5])
     raise DataError(
-        f"{place} holds {len(files)} {suffix[1:]} files ({names}{', …' if len(files) > 5 else ''}); needed: one, or one *train*{suffix} and one *test*{suffix}"
+        f"{place} holds {len(files)} {suffix[1:]} files ({names}{', …' if len(files) > 5 else ''}); needed: one, or one *train*{suffix} and one *test*{suffix}",
+        f"its folder holds too many {suffix[1:]} files; needed: one, or one *train*{suffix} and one *test*{suffix}",
     )
 
 
@@ -73,7 +74,9 @@ def refuse_columns(where: object, columns: Columns) -> None:
     """DataError if the job names columns of files that have none."""
     for key in ("label", "features", "ignore", "id"):
         if getattr(columns, key):
-            raise DataError(f"{where} has no named columns; remove data.{key} from the job file")
+            raise DataError(
+                f"{where} has no named columns; remove data.{key} from the job file", f"it has no named columns; remove data.{key} from the job file"
+            )
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,10 +98,10 @@ class LabelledRows:
 
     def __post_init__(self) -> None:
         if self.x.ndim < 2 or 0 in self.x.shape[1:]:
-            raise DataError(f"{self.where} has rows of shape {self.x.shape[1:]}, which hold no features")
+            raise DataError(f"{self.where} has rows of shape {self.x.shape[1:]}, which hold no features", "its rows hold no features")
         labels = len(self.x) if self.y is None else len(self.y.index if isinstance(self.y, Labels) else self.y)
         if len(self.x) != labels:
-            raise DataError(f"{self.where} has {len(self.x)} rows, but {labels} labels")
+            raise DataError(f"{self.where} has {len(self.x)} rows, but {labels} labels", "the numbers of rows and of labels differ")
         if not self.columns and not isinstance(self.x, LazyRows):
             check_values(f"{self.where}: x", self.x)
 

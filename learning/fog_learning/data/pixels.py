@@ -10,6 +10,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, get_args
 
+from fog_common.disclosure import public
 from fog_common.wire.media import ImageInput, Resample
 from fog_learning.data.errors import DataError
 
@@ -80,7 +81,7 @@ def _pillow() -> Any:
     try:
         from PIL import Image
     except ImportError:
-        raise DataError("images need the package pillow; pip install pillow") from None
+        raise DataError(public("images need the package pillow; pip install pillow")) from None
     warnings.filterwarnings("ignore", category=Image.DecompressionBombWarning)  # MOST_PIXELS takes its place
     warnings.filterwarnings("ignore", category=UserWarning, module="PIL.TiffImagePlugin")  # of odd EXIF tags, without the file's name
     with suppress(ImportError):

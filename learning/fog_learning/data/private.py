@@ -9,6 +9,7 @@ from typing import Any
 
 from blake3 import blake3
 
+from fog_common.disclosure import public
 from fog_learning.data.base import Columns, DataError, Dataset
 from fog_learning.data.labels import class_names, word
 from fog_learning.data.lazy import blocks
@@ -40,17 +41,23 @@ def in_hash_order(seed: int, read: Callable[..., Dataset], *arguments: Any) -> D
 
 
 def with_given_classes(dataset: Dataset, classes: Sequence[str | int]) -> Dataset:
-    """Number the labels as if all of `privacy.dp.classes` occurred here. The errors name no label."""
+    """Number the labels as if all of `privacy.dp.classes` occurred here."""
     import numpy as np
 
     if not classes:
         if dataset.named:
-            raise DataError(f"data set {dataset.name} names its classes, and may not tell which ones occur; list all of them in privacy.dp.classes")
+            raise DataError(
+                public(f"data set {dataset.name} names its classes, and may not tell which ones occur; list all of them in privacy.dp.classes")
+            )
         return dataset
     names, count = class_names("privacy.dp.classes", (word(str(name)) for name in classes))
     places = {name: place for place, name in enumerate(names or map(str, range(count)))}
     numbers = np.array([places.get(name, -1) for name in dataset.class_names or map(str, range(dataset.classes))], np.int64)
     train_y, test_y = numbers[dataset.train_y], numbers[dataset.test_y]
-    if (train_y < 0).any() or (test_y < 0).any():
-        raise DataError(f"data set {dataset.name} has a class that privacy.dp.classes does not list; `fog-agent check` on the node shows its classes")
+    if len(unlisted := np.concatenate([dataset.train_y[train_y < 0], dataset.test_y[test_y < 0]])):
+        name = dataset.class_names[unlisted[0]] if dataset.named else str(unlisted[0])
+        raise DataError(
+            f"data set {dataset.name} has the class {name[:40]!r}, which privacy.dp.classes does not list",
+            f"data set {dataset.name} has a class that privacy.dp.classes does not list",
+        )
     return replace(dataset, train_y=train_y, test_y=test_y, classes=count, class_names=names)

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
+from fog_common.disclosure import Problem
 from fog_common.wire.windows import SAME_RATE, Windowing, same_rate
 from fog_learning.data.base import DataError
 from fog_learning.data.labels import natural
@@ -180,8 +181,11 @@ def _once(table: Table, rows: Array, groups: Array, time: Column, written: Colum
         several = "" if how.group else "if the table holds several series, name their column with data.windows.group; "
         several += "if the clock was put back, write the times in UTC or with their offset; " if time.kind == "time" else ""
         raise DataError(
-            f"{table.where(second)}: {how.time} is {moment(written, second)} as in {table.where(first)}, but the values differ; {several}"
-            f"if the clock is coarser than the rows, leave data.windows.time out and ignore the column; {SEE}"
+            Problem(
+                f"{table.where(second)}: {how.time} is {moment(written, second)} as in {table.where(first)}, but the values differ; {several}"
+                f"if the clock is coarser than the rows, leave data.windows.time out and ignore the column; {SEE}",
+                f"two different rows have the same time in column {how.time}; if the table holds several series, set data.windows.group",
+            ),
         )
     return np.delete(rows, again + 1)
 
@@ -203,7 +207,8 @@ def _check_rate(table: Table, rows: Array, runs: Array, time: Column, period: fl
     if (odd := (own * SAME_RATE < period) | (own > period * SAME_RATE)).any():
         raise DataError(
             f"{table.where(int(first[odd.argmax()]))}: from here on there is a row every {_span(own[odd.argmax()], time)}, but usually one every "
-            f"{_span(period, time)}; resample the rows to one rate, or train with data.windows.gap if they come irregularly"
+            f"{_span(period, time)}; resample the rows to one rate, or train with data.windows.gap if they come irregularly",
+            "the rate of the rows changes; resample them to one rate, or train with data.windows.gap if they come irregularly",
         )
 
 

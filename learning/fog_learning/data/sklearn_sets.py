@@ -9,6 +9,7 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from fog_common.disclosure import public
 from fog_common.wire.inputs import Scale
 from fog_learning.data.base import Columns, DataError, Dataset
 from fog_learning.data.known import DATASETS
@@ -54,7 +55,7 @@ def _table(name: str, files: tuple[str, ...], separator: bytes | None, **options
 
     package = importlib.util.find_spec("sklearn")
     if package is None or not package.submodule_search_locations:
-        raise DataError(f"data set {name} needs scikit-learn on this node; pip install 'foglearn[torch]'")
+        raise DataError(public(f"data set {name} needs scikit-learn on this node; pip install 'foglearn[torch]'"))
     places = [Path(package.submodule_search_locations[0], "datasets", "data", file) for file in files]
     if not all(place.is_file() for place in places):
         from sklearn import datasets

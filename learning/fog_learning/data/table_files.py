@@ -53,7 +53,8 @@ def table_files(place: Path, columns: Columns = Columns()) -> Parts | None:
     if train and others:
         raise DataError(
             f"{place} holds {listed(entry.name for entry in others)} beside {train[0].name}; put `train` or `test` into the name of each "
-            "table, or move it out of the folder"
+            "table, or move it out of the folder",
+            "its folder holds tables of no part; put `train` or `test` into the name of each, or move it out of the folder",
         )
     if not (train or others):
         train, test = test, []

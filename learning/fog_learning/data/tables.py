@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace as changed
 
+from fog_common.disclosure import Problem, problem_of
 from fog_common.wire.inputs import ColumnKind, InputColumn
 from fog_learning.data.arrays import MOST, exact_dtype, holds, unusable
 from fog_learning.data.base import Columns, DataError, Dataset, Unclear
@@ -38,7 +39,8 @@ def check_complete(table: Table, at: int, name: str) -> None:
         ways = "drop (nothing can stand in for a time)" if table.columns[at].kind == "time" else "drop, mean or a number"
         raise Unclear(
             f"{table.where(int(missing.argmax()))}, column {name}: the value is missing; correct or remove the row, set data.missing to {ways}, "
-            "or leave the column out with data.ignore"
+            "or leave the column out with data.ignore",
+            f"in column {name}, a value is missing; correct or remove the row, set data.missing, or leave the column out with data.ignore",
         )
 
 
@@ -51,7 +53,10 @@ def complete_rows(file: object, table: Table, places: Collection[int]) -> Table:
         return table
     kept, where = np.flatnonzero(~lacking), table.where
     if not len(kept):
-        raise DataError(f"{file}: every row lacks a value, so data.missing: drop leaves none; leave empty columns out with data.ignore")
+        raise DataError(
+            f"{file}: every row lacks a value, so data.missing: drop leaves none; leave empty columns out with data.ignore",
+            "every row lacks a value, so data.missing: drop leaves none; leave empty columns out with data.ignore",
+        )
     note = f"{table.rows - len(kept)} of {table.rows} rows lack a value and are dropped (data.missing); the first is {where(int(lacking.argmax()))}"
     columns = {at: replace(column, values=column.values[kept]) for at, column in table.columns.items()}
     return replace(table, rows=len(kept), columns=columns, where=lambda row: where(int(kept[row])), notes=(note, *table.notes))
@@ -93,7 +98,10 @@ def _checked_dtype(table: Table, at: int, name: str, keeps_gaps: bool) -> str:
         return "float64" if column.kind == "time" or len(column.words) > 1 << 23 else "float32"
     if (beyond := abs(column.values) > MOST).any():
         value = column.values[row := int(beyond.argmax())]
-        raise DataError(f"{table.where(row)}, column {name}: {value:g} is {unusable(value)}; correct or remove the row")
+        raise DataError(
+            f"{table.where(row)}, column {name}: {value:g} is {unusable(value)}; correct or remove the row",
+            f"in column {name}, a number is infinite or too large; correct or remove the row",
+        )
     present = column.values[~column.missing, None]
     return exact_dtype(present) if len(present) else "float32"
 
@@ -108,17 +116,23 @@ def load_csv(name: str, place: Path, columns: Columns) -> Dataset | None:
     if files is None:
         return None
     source, doubt = _with_header(files.train, columns)
-    choice = choose(files.train[0], source.names, columns)
+    choice = _chosen(source, columns)
     if unknown := [column for column, _ in columns.kinds if column not in choice.features]:
-        raise DataError(f"{files.train[0]} has no feature {listed(unknown)}, which data.kinds names (features: {listed(choice.features)})")
+        raise DataError(
+            f"{files.train[0]} has no feature {listed(unknown)}, which data.kinds names (features: {listed(choice.features)})",
+            f"the table has no feature {listed(unknown)}, which data.kinds names",
+        )
     (train, read), test = _part(source, choice, columns), None
     notes = [*files.notes, *doubt, *read, *kinds_note(train.columns), *choice.notes]
     if files.test:
         source, _ = _with_header(files.test, columns)
-        other = choose(files.test[0], source.names, columns)
+        other = _chosen(source, columns)
         if list(other.features) != list(choice.features):
             ours, theirs = listed(choice.features), listed(other.features)
-            raise DataError(f"{files.test[0]} has the features {theirs}, but {files.train[0].name} {ours}; set data.features or data.ignore")
+            raise DataError(
+                f"{files.test[0]} has the features {theirs}, but {files.train[0].name} {ours}; set data.features or data.ignore",
+                "the test file has other features than the training file; set data.features or data.ignore",
+            )
         kinds = tuple((column.name, column.kind) for column in train.columns or map(InputColumn, choice.features))
         test, read = _part(source, other, replace(columns, kinds=kinds), train)
         notes += read
@@ -147,7 +161,24 @@ def _part(source: TableFiles, choice: Choice, columns: Columns, train: LabelledR
 
 def opened(files: Sequence[Path], columns: Columns) -> TableFiles:
     """Find the columns of the files of one part."""
-    return open_table(files, columns.format, (*columns.features, *filter(None, (columns.label, columns.id))))
+    source = open_table(files, columns.format, (*columns.features, *filter(None, (columns.label, columns.id))))
+    if columns.private and source.has_header and not source.names_certain and (columns.as_written or not columns.features):
+        remedy = "put the names of the columns above the rows and call the label's column `label`, or list the names in data.features"
+        raise DataError(
+            f"{files[0]}: the header ({listed(source.names)!r}) may be a row, which must not leave the node as names; {remedy}",
+            f"the header may be a row, which must not leave the node as names; {remedy}",
+        )
+    return source
+
+
+def _chosen(source: TableFiles, columns: Columns) -> Choice:
+    """As `choose`, whose errors list the names of the columns. Names that may be values travel only sealed."""
+    try:
+        return choose(source.files[0], source.names, columns)
+    except DataError as error:
+        if source.names_certain or not source.has_header:
+            raise
+        raise type(error)(Problem(str(error), problem_of(error).public)) from None
 
 
 def read_chosen(source: TableFiles, choice: Choice, columns: Columns) -> Table:
@@ -160,7 +191,7 @@ def read_chosen(source: TableFiles, choice: Choice, columns: Columns) -> Table:
         kinds[choice.label] = "number" if columns.numbers else "word"
     table = source.read(kinds)
     if not table.rows:
-        raise DataError(f"{source.files[0]} has no rows")
+        raise DataError(f"{source.files[0]} has no rows", "the table has no rows")
     return table
 
 
@@ -187,7 +218,10 @@ def feature_matrix(table: Table, features: dict[str, int], dtype: str = "") -> A
 
     for name, at in features.items():
         if (kind := table.columns[at].kind) in ("word", "time"):
-            raise Unclear(f"{table.where(0)}, column {name}: it holds {kind}s, not numbers; leave the column out with data.ignore")
+            raise Unclear(
+                f"{table.where(0)}, column {name}: it holds {kind}s, not numbers; leave the column out with data.ignore",
+                f"column {name} holds {kind}s, not numbers; leave it out with data.ignore",
+            )
         check_complete(table, at, name)
         check_column(table, at, name)
     dtype = dtype or max(exact_dtype(table.columns[at].values[:, None]) for at in features.values())
@@ -203,7 +237,9 @@ def check_column(table: Table, at: int, name: str, remedy: str = "correct or rem
     if not holds(values):
         row = int((abs(values) <= MOST).argmin())
         why = "the value is missing" if values[row] != values[row] else f"{values[row]:g} is {unusable(values[row])}"
-        raise DataError(f"{table.where(row)}, column {name}: {why}; {remedy}")
+        raise DataError(
+            f"{table.where(row)}, column {name}: {why}; {remedy}", f"in column {name}, a number is missing, infinite or too large; {remedy}"
+        )
 
 
 def labels_of(table: Table, at: int, name: str) -> Labels | Array:
@@ -216,7 +252,10 @@ def labels_of(table: Table, at: int, name: str) -> Labels | Array:
     if missing.any():
         more = f" ({missing.sum()} rows have no label)" if missing.sum() > 1 else ""
         keep = f"; if {column.marks[0]!r} is a class, add it to data.format.not_missing" if column.marks else ""
-        raise DataError(f"{table.where(int(missing.argmax()))}: the label is empty or marked as missing; complete or remove the row{more}{keep}")
+        raise DataError(
+            f"{table.where(int(missing.argmax()))}: the label is empty or marked as missing; complete or remove the row{more}{keep}",
+            "a label is empty or marked as missing; complete or remove the row",
+        )
     if column.kind == "word":
         return Labels(column.values.astype(np.int64), words)
     check_column(table, at, name, "correct or remove the row")

@@ -8,6 +8,7 @@ from unicodedata import normalize
 
 import numpy as np
 
+from fog_common.disclosure import public
 from fog_common.wire.media import NO_TOKEN
 from fog_learning.data.errors import DataError
 
@@ -22,7 +23,7 @@ class TextTokenizer:
         try:
             import tokenizers
         except ImportError:
-            raise DataError("text models need the package tokenizers; pip install 'foglearn[text]'") from None
+            raise DataError(public("text models need the package tokenizers; pip install 'foglearn[text]'")) from None
         try:
             tokenizer: Any = tokenizers.Tokenizer.from_str(definition)
             if hasattr(tokenizer, "compile"):  # from tokenizers 1.0 on, only the compiled form encodes
@@ -33,7 +34,7 @@ class TextTokenizer:
                 tokenizer.no_padding()
                 tokenizer.enable_truncation(max_tokens)
         except Exception as error:  # the library raises nothing narrower
-            raise DataError(f"the model's tokenizer cannot be read: {str(error)[:200]}") from None
+            raise DataError(f"the model's tokenizer cannot be read: {str(error)[:200]}", "the model's tokenizer cannot be read") from None
         self._tokenizer = tokenizer
         self.max_tokens = max_tokens
 
@@ -44,6 +45,6 @@ class TextTokenizer:
             try:
                 ids = self._tokenizer.encode(normalize("NFC", text.strip()[: CHARACTERS_PER_TOKEN * self.max_tokens])).ids[: self.max_tokens]
             except Exception:  # its message may quote the text
-                raise DataError("the model's tokenizer fails on a text; check that it is valid Unicode") from None
+                raise DataError(public("the model's tokenizer fails on a text; check that it is valid Unicode")) from None
             row[: len(ids)] = ids
         return rows

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from fog_common.disclosure import public
 from fog_common.wire.inputs import ColumnKind
 from fog_common.wire.windows import Windowing
 from fog_learning.data.arrays import exact_dtype
@@ -56,7 +57,10 @@ def load_windows(name: str, place: Path, columns: Columns) -> Dataset:
     files, how = table_files(place), columns.windows
     assert how is not None
     if files is None:
-        raise DataError(f"data set {name}: data.windows cuts the rows of a table, but {place} holds none; remove the section")
+        raise DataError(
+            f"data set {name}: data.windows cuts the rows of a table, but {place} holds none; remove the section",
+            "data.windows cuts the rows of a table, but the data set is none; remove the section",
+        )
     source = _opened(files.train, columns, how)
     features, label, notes = _chosen(source, columns, how)
     how = msgspec.structs.replace(how, label=label, skips_missing=columns.missing == "drop")
@@ -73,7 +77,10 @@ def load_windows(name: str, place: Path, columns: Columns) -> Dataset:
     if not files.test:
         train, test = split_by_time(spans, y[0], HOLDOUT)
         if not len(test):
-            raise DataError(f"{signals.where} gives {len(train)} windows, which all overlap, so none can be held out; lower data.windows.length")
+            raise DataError(
+                f"{signals.where} gives {len(train)} windows, which all overlap, so none can be held out; lower data.windows.length",
+                "all windows overlap, so none can be held out; lower data.windows.length",
+            )
         parts, starts, y, spans = parts * 2, [starts[0][train], starts[0][test]], [y[0][train], y[0][test]], spans[train]
     train_x, test_x = (_cut(each, own, how.length, dtype) for each, own in zip(parts, starts, strict=True))
     told: dict[str, Any] = {"origin": str(place), "features": features, "notes": (*files.notes, *notes), "no_ids": NO_IDS}
@@ -124,7 +131,10 @@ def asked_windows(files: Sequence[Path], columns: Columns, shape: tuple[int, ...
 def _opened(files: Sequence[Path], columns: Columns, how: Windowing) -> TableFiles:
     source = open_table(files, columns.format, (*columns.features, *filter(None, (columns.label, how.label, how.time, how.group))))
     if not any(source.names):
-        raise DataError(f"{files[0]} has no header; windows are made of named columns, so its first line must be their names")
+        raise DataError(
+            f"{files[0]} has no header; windows are made of named columns, so its first line must be their names",
+            "the table has no header; windows are made of named columns, so its first line must be their names",
+        )
     return source
 
 
@@ -139,13 +149,13 @@ def _chosen(source: TableFiles, columns: Columns, how: Windowing) -> tuple[tuple
     usable = usable if columns.labelled else without_labels(file, usable, columns, notes)
     if not how.forecast:
         if label in columns.features:
-            raise DataError(f"data.features names {label}, which is the label; to predict its next values set data.windows.forecast")
+            raise DataError(public(f"data.features names {label}, which is the label; to predict its next values set data.windows.forecast"))
         usable = [name for name in usable if name != label]
     if not columns.features and (ids := id_column(file, places, label, columns)) in usable:
         notes.append(f"{file}: column {ids} is not used as a feature; list it in data.features if it is one, or name it in data.windows.group")
         usable = [name for name in usable if name != ids]
     if not (features := columns.features or tuple(sorted(usable, key=natural))):
-        raise DataError(f"{file} has no feature columns (found: {listed(places)})")
+        raise DataError(f"{file} has no feature columns (found: {listed(places)})", "the table has no feature columns")
     return features, label, notes
 
 
@@ -170,12 +180,14 @@ def _signals(source: TableFiles, features: tuple[str, ...], columns: Columns, ho
     for key, names in (needed if asked else {**needed, "data.label": (how.label,)}).items():
         if lacking := [name for name in names if name and name not in places]:
             why = f"on which the model was trained ({key})" if asked else f"which the job needs ({key})"
-            raise DataError(f"{where} has no column {listed(lacking)}, {why}; found: {listed(places)}")
+            raise DataError(
+                f"{where} has no column {listed(lacking)}, {why}; found: {listed(places)}", f"the table has no column {listed(lacking)}, {why}"
+            )
     kinds: dict[str, ColumnKind | None] = {how.label: "number" if columns.numbers else "word", how.group: "word"}
     kinds |= dict.fromkeys((how.time, *features))
     table = source.read({places[name]: kind for name, kind in kinds.items() if name in places})
     if not table.rows:
-        raise DataError(f"{where} has no rows")
+        raise DataError(f"{where} has no rows", "the table has no rows")
     read = {name: table.columns[places[name]] for name in kinds if name in places}
     _check_kinds(table, read, features, how)
     usable = np.ones(table.rows, bool)
@@ -186,13 +198,19 @@ def _signals(source: TableFiles, features: tuple[str, ...], columns: Columns, ho
         if not (asked and name == how.label and name not in features):
             if lacks.any() and not how.skips_missing:
                 remedy = "complete or remove the row" + ("" if asked else ", or set data.missing: drop, with which it leaves a gap")
-                raise DataError(f"{table.where(int(lacks.argmax()))}, column {name}: the value is missing; {remedy}")
+                raise DataError(
+                    f"{table.where(int(lacks.argmax()))}, column {name}: the value is missing; {remedy}",
+                    f"in column {name}, a value is missing; {remedy}",
+                )
             usable &= ~lacks
         if column.kind != "word":
             known = Column(column.kind, np.where(lacks, 0.0, column.values))
             check_column(replace(table, columns={0: known}), 0, name, "correct or remove the row")
     if not usable.any():
-        raise DataError(f"{where}: each of its {table.rows} rows lacks a value; leave the empty columns out with data.ignore")
+        raise DataError(
+            f"{where}: each of its {table.rows} rows lacks a value; leave the empty columns out with data.ignore",
+            "every row lacks a value; leave the empty columns out with data.ignore",
+        )
     time, group = read.get(how.time), read.get(how.group)
     series = series_of(where, table, time, group, usable, how)
     return _Signals(where, table, {name: read[name] for name in features}, read.get(how.label), time, group, series)
@@ -203,11 +221,15 @@ def _check_kinds(table: Table, read: dict[str, Column], features: tuple[str, ...
         if (kind := read[name].kind) in ("word", "time") and not read[name].missing.all():
             key = "group" if kind == "word" else "time"
             role = "" if getattr(how, key) else f"name the column in data.windows.{key}, or "
-            raise Unclear(f"{table.where(0)}, column {name}: windows hold numbers and booleans, not {kind}s; {role}leave it out with data.ignore")
+            raise Unclear(
+                f"{table.where(0)}, column {name}: windows hold numbers and booleans, not {kind}s; {role}leave it out with data.ignore",
+                f"column {name} holds {kind}s, but windows hold numbers and booleans; {role}leave it out with data.ignore",
+            )
     if how.time and (time := read[how.time]).kind not in ("time", "number") and not time.missing.all():
         raise DataError(
             f"{table.where(0)}, column {how.time}: it holds {time.kind}s, but data.windows.time needs timestamps or numbers; "
-            "data.format.time_format gives an unusual spelling"
+            "data.format.time_format gives an unusual spelling",
+            f"column {how.time} holds neither timestamps nor numbers, which data.windows.time needs",
         )
 
 
@@ -222,7 +244,8 @@ def _summary(signals: _Signals, windows: int, width: int) -> str:
     if not windows:
         raise DataError(
             f"{signals.where} gives no window: one needs {width} rows, and the longest stretch has {lengths.max(initial=0)} ({groups} series, {gaps}); "
-            f"give more rows, or train with a lower data.windows.length or a higher data.windows.gap; {SEE}"
+            f"give more rows, or train with a lower data.windows.length or a higher data.windows.gap; {SEE}",
+            "no stretch of rows is long enough for a window; give more rows, or lower data.windows.length, or raise data.windows.gap",
         )
     lost = signals.table.rows - int(lengths[lengths >= width].sum())
     left = f"; {lost} rows are in no stretch of {width} complete rows and are left out" if lost else ""
@@ -240,7 +263,8 @@ def _cut(signals: _Signals, starts: Array, length: int, dtype: str) -> Array:
     if len(starts) * len(signals.features) * length > MOST_VALUES:
         raise DataError(
             f"{signals.where} gives {len(starts)} windows of {len(signals.features)} x {length} values, but the limit is {MOST_VALUES} values; "
-            "raise data.windows.step, or use fewer rows"
+            "raise data.windows.step, or use fewer rows",
+            "the windows hold too many values; raise data.windows.step, or use fewer rows",
         )
     x = np.empty((len(starts), len(signals.features), length), dtype)
     for at, column in enumerate(signals.features.values()):

@@ -10,6 +10,7 @@ import msgspec
 from blake3 import blake3
 from msgspec import Struct
 
+from fog_common.disclosure import problem_of, public
 from fog_common.errors import FogError, OpError, Refused
 from fog_common.privacy.accountant import Charge, epsilon, noise_multiplier
 from fog_common.privacy.budget import PrivacyBudget
@@ -98,7 +99,7 @@ class PrivacyGuard:
                         wanted.append(planned._replace(steps=max(0, planned.steps - len(self._own(entries, purpose)))))
                     self._check_budget(data, entries, wanted)
         except FogError as error:
-            return [str(error)]
+            return [problem_of(error, reads_rows=False)]
         return []
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
@@ -188,7 +189,9 @@ class PrivacyGuard:
                 for data in ledgers:
                     self._ledgers.append(data, entry)
         except OSError as error:
-            raise OpError(f"the privacy ledger cannot be written: {error.strerror}; check the space and the owner of the state folder") from None
+            raise OpError(
+                public(f"the privacy ledger cannot be written: {error.strerror}; check the space and the owner of the state folder")
+            ) from None
         return True
 
     def _record_noise(self, *charges: Charge) -> None:

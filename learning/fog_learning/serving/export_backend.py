@@ -13,6 +13,7 @@ from typing import Any
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from fog_common.disclosure import problem_of, public
 from fog_common.errors import ConfigError, FogError
 from fog_common.telemetry.speed import Speed
 from fog_common.wire.findings import BlockReport, ClassSet
@@ -94,14 +95,14 @@ class ExportBackend:
         own = needs_node(self.card.model)  # a Learner may have an environment of its own, and its process names what that lacks
         if lacking := [name for name in ("onnx", "onnxruntime", *(("torch", "onnxscript") if own else ())) if find_spec(name) is None]:
             extra = "foglearn[export-torch]" if own else "foglearn[export]"
-            return [f"this node lacks {', '.join(lacking)}: pip install '{extra}', or choose another node"]
+            return [public(f"this node lacks {', '.join(lacking)}: pip install '{extra}', or choose another node")]
         try:
             if own:
                 resolve_model(self.card.model, (1,), 1, self.allow_models)
             elif self.card.learner is not UNSET:
                 self.learner_process()
         except FogError as error:
-            return [str(error)]
+            return [problem_of(error, reads_rows=False)]
         return []
 
     def speed(self) -> Speed:

@@ -27,6 +27,7 @@ from typing import Any, Final, TypeVar
 
 import numpy as np
 
+from fog_common.disclosure import Problem, as_problem, framed, named_problem_of, problem_of, public
 from fog_common.errors import FogError
 from fog_common.program.board import unused_gpu
 from fog_common.program.tether import die_with_parent, go_first
@@ -81,7 +82,7 @@ class Code:
         finally:
             gc.enable()
         if not hasattr(namespace, name):
-            raise Mistake(f"{self._setup['section']}: module {module} ({getattr(namespace, '__file__', 'built in')}) defines no {name}")
+            raise Mistake(public(f"{self._setup['section']}: module {module} ({getattr(namespace, '__file__', 'built in')}) defines no {name}"))
         return getattr(namespace, name)
 
     def _call(self, name: str, function: Callable[[], _T], seed: int | None = None) -> _T:
@@ -219,7 +220,7 @@ def build_learner(factory: Callable[..., Any], context: Context, arguments: Mapp
         return build_learner(factory, context, arguments)
     if not isinstance(learner, Learner):
         name = getattr(factory, "__name__", "learner.import")
-        raise Mistake(f"{name} gave a {type(learner).__name__}; it must be a subclass of foglearn.Learner, or return one")
+        raise Mistake(public(f"{name} gave a {type(learner).__name__}; it must be a subclass of foglearn.Learner, or return one"))
     vars(learner).setdefault("context", context)
     return learner
 
@@ -237,7 +238,7 @@ def _device(wanted: str) -> str:
     torch = sys.modules.get("torch")
     cuda = wanted != "cpu" and torch is not None and torch.cuda.is_available()
     if wanted == "cuda" and torch is not None and not cuda:
-        raise Mistake("nodes.device is cuda, but torch finds no CUDA device on this node; use auto or cpu")
+        raise Mistake(public("nodes.device is cuda, but torch finds no CUDA device on this node; use auto or cpu"))
     if wanted == "auto" and torch is not None and not cuda and (warning := unused_gpu(torch.version.cuda is not None)):
         sys.stderr.write(f"{warning}\n")
     return "cuda" if cuda or wanted == "cuda" else "cpu"
@@ -265,7 +266,7 @@ def _at_most(seconds: float) -> Iterator[None]:
 def _pair(call: str, answer: object, wanted: str) -> tuple[Any, Any]:
     if not isinstance(answer, tuple | list) or len(answer) != 2:
         found = f"{len(answer)} values" if isinstance(answer, tuple | list) else "None" if answer is None else f"a {type(answer).__name__}"
-        raise Mistake(f"{call} returned {found}; return {wanted}")
+        raise Mistake(public(f"{call} returned {found}; return {wanted}"))
     return answer[0], answer[1]
 
 
@@ -292,7 +293,7 @@ def _numbers(call: str, metrics: object) -> dict[str, float]:
 def as_arrays(call: str, value: object, what: str = "weights") -> Arrays:
     """Numpy arrays of what may also be torch tensors or plain numbers."""
     if not isinstance(value, Mapping):
-        raise Mistake(f"{call} gave a {type(value).__name__} as {what}; expected a dict of numpy arrays by name")
+        raise Mistake(public(f"{call} gave a {type(value).__name__} as {what}; expected a dict of numpy arrays by name"))
     arrays = {}
     for name, each in value.items():
         if not isinstance(name, str) or not name.isprintable() or not name or name.startswith(("#", "z/", "__metadata__")):
@@ -303,28 +304,35 @@ def as_arrays(call: str, value: object, what: str = "weights") -> Arrays:
             array = np.asarray(None)
         if array.dtype.kind not in "fiub" or array.dtype.itemsize > 8:
             kind = getattr(each, "dtype", type(each).__name__)
-            raise Mistake(f"{call} gave {kind} as {name!r} in {what}; expected an array of float16, float32, float64, integers or booleans")
+            raise Mistake(public(f"{call} gave {kind} as {name!r} in {what}; expected an array of float16, float32, float64, integers or booleans"))
         arrays[name] = array.astype(array.dtype.newbyteorder("<"), copy=False)
     return arrays
 
 
-def _report(error: BaseException, code: Code) -> str:
+def _report(error: BaseException, code: Code) -> Problem:
     """One line about the error, with the last line of the user's code on the way to it."""
     if isinstance(error, Mistake):
-        return str(error)
+        return as_problem(error.args[0])
     trace, folder = traceback.TracebackException.from_exception(error), code.folder
     own = [frame for frame in trace.stack if folder and is_own_file(frame.filename, folder)]
     del trace.stack[: trace.stack.index(own[0]) if own else 0]
     sys.stderr.writelines(trace.format())
     place = f" ({Path(own[-1].filename).name}:{own[-1].lineno}: {(own[-1].line or '')[:120]})" if own else ""
     if isinstance(error, ModuleNotFoundError) and error.name:
-        return f"Python package {error.name} is not installed{place}; install it for {sys.executable}"
+        return public(f"Python package {error.name} is not installed{place}; install it for {sys.executable}")
     if isinstance(error, SystemExit):
-        return f"{code.doing} called exit({error.code!r}){place}"
-    text = " ".join(str(error).split())[:LONGEST_TEXT]
+        return Problem(f"{code.doing} called exit({error.code!r}){place}", f"{code.doing} called exit{place}")
     if isinstance(error, FogError):
-        return f"{code.doing}: {text}{place}"
-    return f"{code.doing} raised {type(error).__name__}{text and ': '}{text}{place}"
+        problem = Problem(str(error), type(error).__name__) if own[-1:] == trace.stack[-1:] else problem_of(error)  # a user's text may quote anything
+        return framed(f"{code.doing}: ", _one_line(problem), place)
+    wrong_arguments = isinstance(error, TypeError) and trace.stack[-1].name == build_learner.__name__
+    about_code = wrong_arguments or (isinstance(error, SyntaxError) and is_own_file(error.filename or "", folder))
+    problem = named_problem_of(error)
+    return framed(f"{code.doing} raised ", _one_line(public(str(problem)) if about_code else problem), place)
+
+
+def _one_line(problem: Problem) -> Problem:
+    return Problem(*(" ".join(form.split())[:LONGEST_TEXT] for form in (problem, problem.public, problem.unsealed)))
 
 
 def is_own_file(file: str, folder: str) -> bool:
@@ -358,7 +366,8 @@ def main(open_code: Callable[[Mapping[str, Any]], Code], parent: int, socket_fd:
             except _SeedWasPublic:
                 values, groups = {"seed_was_public": True}, {}
             except BaseException as error:
-                values, groups = {"error": _report(error, code)}, {}
+                problem = _report(error, code)
+                values, groups = {"error": [str(problem), problem.public, problem.unsealed]}, {}
             if os.getpid() != me:  # the user's code has forked
                 break
             pipe.send(sock, {**values, **_usage(), "folder": code.folder, "secret_seeds": code.secret_seeds}, groups)

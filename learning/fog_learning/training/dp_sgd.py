@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from fog_common.disclosure import public
 from fog_common.errors import ConfigError
 from fog_learning.privacy.noise import Array, Mechanism, SecretStream
 from fog_learning.training.row_isolation import isolated
@@ -27,7 +28,7 @@ RowLosses = Callable[[Array], Tensor]
 
 def require_opacus() -> None:
     if find_spec("opacus") is None:
-        raise ConfigError("privacy.dp needs Opacus on each node with data: pip install 'foglearn[privacy]'")
+        raise ConfigError(public("privacy.dp needs Opacus on each node with data: pip install 'foglearn[privacy]'"))
 
 
 def refuse_batch_norm(module: nn.Module) -> None:

@@ -16,6 +16,7 @@ from flwr.common import EvaluateIns, FitIns, GetParametersIns, ndarrays_to_param
 from flwr.compat.common import recorddict_compat as legacy
 from flwr.proto.recorddict_pb2 import RecordDict as StoredRecords
 
+from fog_common.disclosure import Problem, public
 from fog_common.errors import ConfigError, OpError
 from fog_learning.core.class_counts import RESERVED, TRAIN
 from fog_learning.training.flower_server import FlowerProject, named_arrays
@@ -33,7 +34,9 @@ class FlowerLearner(Learner):
     def __init__(self, context: Context, client: Any, arguments: Mapping[str, Any], config: Mapping[str, Any], folder: str) -> None:
         super().__init__(context)
         if unknown := sorted(set(arguments) - set(ARGUMENTS)):
-            raise ConfigError(f"learner.arguments.{unknown[0]}: a Flower client takes {', '.join(ARGUMENTS)}; its own settings go under run_config")
+            raise ConfigError(
+                public(f"learner.arguments.{unknown[0]}: a Flower client takes {', '.join(ARGUMENTS)}; its own settings go under run_config")
+            )
         self._app, self._config = _app_of(client), config
         self._legacy = getattr(self._app, "_call", None) is not None
         """The app was made of a `client_fn`, and takes the messages of Flower's older API."""
@@ -77,7 +80,7 @@ class FlowerLearner(Learner):
         else:
             reply = self._send("train", _content(weights, {**config, "server-round": round.number}), round.state)
             if len(reply.array_records) != 1:
-                raise OpError(f"the client's reply has {len(reply.array_records)} ArrayRecords; FedAvg takes exactly one")
+                raise OpError(public(f"the client's reply has {len(reply.array_records)} ArrayRecords; FedAvg takes exactly one"))
             trained, (examples, metrics) = named_arrays(next(iter(reply.array_records.values()))), _metrics(reply)
         round.state["round"] = np.array(round.number)
         self._state, self._examples = round.state, examples
@@ -101,9 +104,9 @@ class FlowerLearner(Learner):
         context = FlowerContext(1, node, dict(self._node_config), records, dict(self._project.run_config))
         reply = self._app(Message(metadata=Metadata(1, "call", 1, node, "", "", time.time(), TTL_S, kind), content=content), context)
         if not isinstance(reply, Message):
-            raise OpError(f"the client returned a {type(reply).__name__}, not a Message")
+            raise OpError(public(f"the client returned a {type(reply).__name__}, not a Message"))
         if reply.has_error():
-            raise OpError(f"the client replied with an error: {reply.error.reason}")
+            raise OpError(Problem(f"the client replied with an error: {reply.error.reason}", "the client replied with an error"))
         state["flower"] = np.frombuffer(serde.recorddict_to_proto(context.state).SerializeToString(deterministic=True), np.uint8)
         return reply.content
 
@@ -117,7 +120,7 @@ def _app_of(client: Any) -> Any:
         return ClientApp(client_fn=lambda context: client().to_client())
     if callable(client) and not isinstance(client, type):
         return ClientApp(client_fn=client)
-    raise ConfigError(f"learner.flower names a {type(client).__name__}; expected a ClientApp, a client_fn or a NumPyClient")
+    raise ConfigError(public(f"learner.flower names a {type(client).__name__}; expected a ClientApp, a client_fn or a NumPyClient"))
 
 
 def _content(weights: Arrays, config: dict[str, Any]) -> Any:
@@ -126,14 +129,14 @@ def _content(weights: Arrays, config: dict[str, Any]) -> Any:
 
 def _succeeded(result: Any) -> Any:
     if result.status.code.name != "OK":
-        raise OpError(f"the client replied: {result.status.message}")
+        raise OpError(Problem(f"the client replied: {result.status.message}", "the client replied with an error"))
     return result
 
 
 def _metrics(reply: Any) -> tuple[int, dict[str, Any]]:
     metrics = {name: value for record in reply.metric_records.values() for name, value in record.items()}
     if not isinstance(metrics.get(EXAMPLES), int | float):
-        raise OpError(f"the client's reply has no metric {EXAMPLES!r}, by which FedAvg weighs it")
+        raise OpError(public(f"the client's reply has no metric {EXAMPLES!r}, by which FedAvg weighs it"))
     return round(metrics.pop(EXAMPLES)), metrics
 
 

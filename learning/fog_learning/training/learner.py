@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from fog_common.disclosure import public
 from fog_common.errors import ConfigError
 from fog_learning.training.captured import CAPTURED, read_captured
 
@@ -68,8 +69,10 @@ class Context:
             who = "central evaluation" if self.central else f"slot {self.slot}"
             there = ", ".join(others if len(others) <= 4 else [*others[:2], "…", others[-1]])
             raise ConfigError(
-                f"data set {name} has no subfolder {parts[0]} for {who}: {place} holds only {there}; "
-                f"a job on {self.slots} node(s) needs one for each slot from slot-0 on, so add the missing ones or use fewer nodes"
+                public(
+                    f"data set {name} has no subfolder {parts[0]} for {who}: {place} holds only {there}; "
+                    f"a job on {self.slots} node(s) needs one for each slot from slot-0 on, so add the missing ones or use fewer nodes"
+                )
             )
         return place
 
@@ -98,7 +101,7 @@ class Context:
             return found
         where = f" in {', '.join(map(str, places))}" if places else ""
         hint = f"name the place under `{key}:` in the agent's configuration, or set $FOGLEARN_DATA before you start the agent, demo or simulation"
-        raise ConfigError(f"{what} {name} not found{where}; {hint}")
+        raise ConfigError(public(f"{what} {name} not found{where}; {hint}"))
 
 
 @dataclass

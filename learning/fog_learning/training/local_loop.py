@@ -18,6 +18,7 @@ from msgspec import UNSET
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+from fog_common.disclosure import Problem, joined, public
 from fog_common.errors import ConfigError, OpError
 from fog_common.program.heap import release_spare
 from fog_common.runtime.machine import Numbers
@@ -178,7 +179,7 @@ class SupervisedLearner(Learner):
     def _backend(self) -> TorchBackend:
         """The backend, once its preflight has read the node's rows."""
         if problems := self._unchecked.preflight():
-            raise ConfigError("; ".join(problems))
+            raise ConfigError(joined(problems))
         return self._unchecked
 
     @cached_property
@@ -302,7 +303,7 @@ def train_round(
 def check_finite(backend: TensorBackend, weights: Mapping[str, arrays.Array], steps: int) -> None:
     """Raise OpError if so many steps have left a trained tensor with a value that is not finite."""
     if bad := next((name for name in backend.models.tensors(backend.models.module()).trained if not is_finite(weights[name])), None):
-        raise OpError(f"training diverged: {bad} is not finite after {steps} steps; lower train.lr ({backend.job.train.lr:g})")
+        raise OpError(public(f"training diverged: {bad} is not finite after {steps} steps; lower train.lr ({backend.job.train.lr:g})"))
 
 
 def seeded(backend: TensorBackend, slot: int, steps: range, source: RowSource | None = None, lane: str = "") -> Iterator[tuple[Tensor, Tensor]]:
@@ -393,7 +394,9 @@ def descend(
         opt[STEPS] += count
     mean = float(total) / max(1, count)
     if not isfinite(mean):
-        raise OpError(f"training diverged: the mean loss of {count} steps is {mean}; lower train.lr ({backend.job.train.lr:g})")
+        remedy = f"lower train.lr ({backend.job.train.lr:g})"
+        text = f"training diverged: the mean loss of {count} steps is {mean}; {remedy}"
+        raise OpError(Problem(text, f"training diverged; {remedy}", text))
     return mean
 
 

@@ -19,6 +19,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, Literal
 
+from fog_common.disclosure import Problem, public
 from fog_common.errors import OpError, Refused
 from fog_common.program import child as children
 from fog_common.wire.text import printable
@@ -126,7 +127,9 @@ class CodeProcess:
             place = self._place(child.stack(wait_s=1.0))
             self.close()
             what = name if name in _NAMED else self._title
-            raise OpError(f"{what} did not return within {self._timeout_s:g} s{place}; raise {self._section}.timeout_s if it needs longer") from None
+            raise OpError(
+                public(f"{what} did not return within {self._timeout_s:g} s{place}; raise {self._section}.timeout_s if it needs longer")
+            ) from None
         except (EOFError, OSError):
             raise OpError(self._crash(child, name)) from None
         except BaseException:  # such as Ctrl-C: the answer would be taken for that of the next call
@@ -136,7 +139,7 @@ class CodeProcess:
         child.cpu_s, self.peak_bytes = answer["cpu_s"], max(self.peak_bytes, answer["peak_bytes"])
         self._folder = answer["folder"]
         if "error" in answer:
-            raise OpError(answer["error"])
+            raise OpError(Problem(*answer["error"]))
         if not self.secret_seeds and (answer["secret_seeds"] or "seed_was_public" in answer):
             self.secret_seeds = self._setup["adds_noise"] = True
             sys.stderr.write(f"{self._section}: this code may add privacy noise, so it gets secret seeds and its results are not repeatable\n")
@@ -157,12 +160,12 @@ class CodeProcess:
             try:
                 self._child = _Child(self._python, self._threads, self._timeout_s, self._section)
             except OSError as error:
-                raise OpError(f"{self._title}'s interpreter {self._python} cannot be started: {error.strerror}; check ${PYTHON}") from None
+                raise OpError(public(f"{self._title}'s interpreter {self._python} cannot be started: {error.strerror}; check ${PYTHON}")) from None
             with contextlib.suppress(OSError):  # the call finds out why the process has ended
                 pipe.send(self._child.socket, self._setup, {})
         return self._child
 
-    def _crash(self, child: _Child, call: str) -> str:
+    def _crash(self, child: _Child, call: str) -> Problem:
         with contextlib.suppress(subprocess.TimeoutExpired):
             child.process.wait(1.0)
         place = self._place(child.stack())
@@ -170,7 +173,8 @@ class CodeProcess:
         code, when = child.process.returncode, f" in {call}" if call in _NAMED else ""
         how = f"exited with code {code}" if code >= 0 else f"was ended by signal {-code} ({signal.strsignal(-code)})"
         hint = ", perhaps for lack of memory" if code == -signal.SIGKILL else ""
-        return f"{self._title}'s process {how}{when}{place}{hint}" + (f"; its last output: {child.output.last}" if child.output.last else "")
+        text = f"{self._title}'s process {how}{when}{place}{hint}"
+        return Problem(f"{text}; its last output: {child.output.last}" if child.output.last else text, text)
 
     def _place(self, stack: str) -> str:
         """The innermost line of the user's code in a dump of faulthandler, which lists the main thread last."""

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, RandomSampler, SequentialSampler, default_collate
 
+from fog_common.disclosure import public
 from fog_common.errors import ConfigError
 
 Loss = Callable[[Any, Any], Any]
@@ -93,7 +94,7 @@ def _private_steps(model: nn.Module, loader: Any, loss: Any, optimizer: Any, mec
 def forward(model: nn.Module, batch: Any) -> tuple[Any, Tensor]:
     """Return (outputs, targets)."""
     if not isinstance(batch, tuple | list) or len(batch) != 2:
-        raise TypeError("with loss=, each batch must be a pair (inputs, targets); change the loader's collate_fn, or pass train=FUNCTION")
+        raise TypeError(public("with loss=, each batch must be a pair (inputs, targets); change the loader's collate_fn, or pass train=FUNCTION"))
     (inputs, targets), device = batch, next(model.parameters()).device
     outputs = model(**{name: each.to(device) for name, each in inputs.items()}) if isinstance(inputs, Mapping) else model(inputs.to(device))
     return outputs, targets.to(device)

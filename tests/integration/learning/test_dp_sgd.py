@@ -155,7 +155,7 @@ def test_the_preflight_refuses_what_it_would_have_to_tell(tmp_path):
         (node(tmp_path, ["run", "walk"], features=["room"]), "vocabulary"),
     ):
         (problem,) = backend.preflight()
-        assert why in problem and "walk" not in problem and "hall" not in problem
+        assert why in problem and "walk" not in problem.public and "hall" not in problem.public
 
 
 @pytest.mark.parametrize("unit", ["row", "node"])

@@ -166,6 +166,7 @@ ALLOWED = {
     "agent/fog_agent/identity/join.py": {"time.time"},  # whether the new certificate has expired
     "agent/fog_agent/daemon.py": {"time.time", "time.localtime"},  # reported in heartbeats, for `fogctl doctor`; the hours of training
     **{f"agent/fog_agent/monitor/{name}.py": {"time.time"} for name in ("frozen", "sampling", "store")},  # the age of captured rows
+    "agent/fog_agent/node/withheld_errors.py": {"time.time"},  # the date of an error, for `fog-agent check`
     "agent/fog_agent/monitor/command.py": {"time.strftime", "time.localtime"},  # their list
     "fogctl/fogctl/verbs/doctor.py": {"time.time"},  # compared with the other clocks
     "fogctl/fogctl/verbs/enroll.py": {"time.time"},  # whether new certificates would have expired

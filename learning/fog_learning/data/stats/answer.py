@@ -6,14 +6,13 @@ It reads a `StatsOrder` from standard input and writes a `StatsAnswer`, both as 
 from __future__ import annotations
 
 import os
-import re
 import sys
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
 from fog_common import config
+from fog_common.disclosure import problem_of, without_values
 from fog_common.errors import ConfigError, WireError
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.parcels import packed, unpacked
@@ -22,14 +21,6 @@ from fog_common.wire.data_stats import MOST_BYTES, Limits, NodeFigures, StatsAns
 from fog_common.wire.proofs import SealedParcel
 from fog_common.wire.text import printable
 from fog_learning.job.table_format import TableFormat
-
-_QUOTED: Final = re.compile(r"""(?<!\w)['"].*['"]""")
-_NUMBER: Final = re.compile(
-    r"(?<=\s)(?<!line )(?<!row )(?<!column )(?<!has )(?<!than )(?!(?<=since )1970)-?\d[\d.e+-]*+(?! (?:fields|files|columns))(?![\w/])"
-)
-"""One that is neither a place in a file nor a size."""
-_MARKS: Final = " to '.' or ','"
-"""The end of a remedy whose quotes hold no value."""
 
 
 def answer(order: StatsOrder, keys: Keys | None) -> StatsAnswer:
@@ -73,15 +64,14 @@ def _figures(order: StatsOrder, limits: dict[str, tuple[float, float]]) -> NodeF
         figures = measure(source, ask.min_rows, limits, order.withhold_classes)
         return msgspec.structs.replace(figures, notes=tuple(map(_without_values, figures.notes)))
     except ConfigError as error:
-        return NodeFigures(problem=_without_values(str(error)))
+        return NodeFigures(problem=_without_values(problem_of(error).unsealed))
     except Exception as error:  # its text may quote a row, and would travel unsealed as this process's last words
         return NodeFigures(problem=f"its reader has failed with {type(error).__name__}; run `fog-agent check` on the node")
 
 
 def _without_values(text: str) -> str:
     """A reader's message without the texts and numbers that it quotes from a file."""
-    said = text.removesuffix(_MARKS)
-    return printable(_NUMBER.sub("…", _QUOTED.sub("'…'", said)) + text[len(said) :])
+    return printable(without_values(text))
 
 
 def main() -> None:

@@ -32,6 +32,7 @@ SPACE: Final = " "
 SEPARATORS: Final = {"\t": "tabs", ";": "semicolons", "|": "vertical bars", ",": "commas"}
 """Those that are tried. Of two that fit equally the earlier is taken, since commas also stand in numbers and sentences."""
 _COMMA_NUMBER: Final = re.compile(r"[+-]?\d+(,\d+)?")
+_OPEN_QUOTE: Final = "a quote is opened and not closed; close or remove it"
 
 
 class OpenQuote(Exception):
@@ -127,11 +128,11 @@ class Delimited(Source):
             separator, lines[0] = separator or said[1], ""
         self._separator = separator or find_separator(lines, expected)
         self._layout = layout = find_layout(self.where, first_rows(lines, skipped + 1, self._separator), format, expected)
-        self.names, self.has_header = layout.names, bool(layout.header)
+        self.names, self.has_header, self.names_certain = layout.names, bool(layout.header), layout.names_certain
         if separator is None and self._separator != "," and len(self.names) > 1:
             notes.append(f"the fields are separated by {SEPARATORS.get(self._separator, 'spaces')}")
         if layout.header and (quoted := next((name for name in layout.header if name.startswith('"') and name.count('"') == 1), None)):
-            raise DataError(f"{file}, line {layout.start - 1}: the quote before {quoted[1:41]!r} is never closed; close or remove it")
+            raise DataError(f"{file}, line {layout.start - 1}: the quote before {quoted[1:41]!r} is never closed; close or remove it", _OPEN_QUOTE)
         self.notes = (*notes, *layout.notes)
 
         self._decimal_given = format.decimal is not None
@@ -181,7 +182,7 @@ class Delimited(Source):
             findings.open_end = not text.endswith(("\n", '"')) and len(batch.lines) > 0
             yield batch
         if open_text:
-            raise DataError(f'{self.file}, line {open_line}: a quote (") is opened and never closed; close or remove it')
+            raise DataError(f'{self.file}, line {open_line}: a quote (") is opened and never closed; close or remove it', _OPEN_QUOTE)
 
     def _regular(self, line: int, text: str, places: Sequence[int], numbers: Collection[int]) -> Batch | None:
         """The rows of a block in which each line is empty or a plain row of values; None for another block."""
@@ -230,7 +231,10 @@ class Delimited(Source):
         if "\0" in text or "\x1a" in text:
             lines = [each.strip("\0\x1a") for each in lines]
             if broken := [number for number, each in enumerate(lines, line) if "\0" in each]:
-                raise DataError(f"{self.file}, line {broken[0]}: NUL bytes stand inside the row, as after a power loss; correct or remove the row")
+                raise DataError(
+                    f"{self.file}, line {broken[0]}: NUL bytes stand inside the row, as after a power loss; correct or remove the row",
+                    "a row holds NUL bytes, as after a power loss; correct or remove the row",
+                )
             if "\0" in text:
                 findings.notes.append("NUL bytes, as a power loss leaves them, are left out")
         rows, open_line, open_text = [], 0, ""
@@ -283,5 +287,6 @@ class Delimited(Source):
         if swallowed and len(parted[0]) >= len(self.names):
             raise Unclear(
                 f'{self.file}, line {row.line}: a quote (") is opened and not closed before line {row.line + len(lines) - 1}, so it swallows rows; '
-                "close or remove it, or if these lines are one text, set data.format.multiline: true"
+                "close or remove it, or if these lines are one text, set data.format.multiline: true",
+                f"{_OPEN_QUOTE}, or if a text has several lines, set data.format.multiline: true",
             )

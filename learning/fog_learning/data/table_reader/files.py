@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from fog_common.wire.inputs import ColumnKind
-from fog_learning.data.errors import DataError
+from fog_learning.data.errors import UNREADABLE, DataError
 from fog_learning.data.table_reader import source
 from fog_learning.data.table_reader.layout import Empty
 from fog_learning.data.table_reader.source import Source
@@ -29,6 +29,8 @@ class TableFiles:
     """Of the columns, in the order of the first file; '' for one without a name."""
     has_header: bool
     """False: the first row holds values, and all names are ''."""
+    names_certain: bool
+    """False: the names may be the values of a row that was taken for the header."""
     _sources: tuple[tuple[Source, Sequence[int]], ...] = field(repr=False)
     _format: TableFormat = field(repr=False)
     _notes: tuple[str, ...] = field(repr=False)
@@ -60,7 +62,7 @@ def open_table(files: Sequence[Path], format: TableFormat = TableFormat(), expec
     try:
         size = sum(file.stat().st_size for file in files)
     except OSError as error:
-        raise DataError(f"{error.filename} cannot be read: {error.strerror}") from None
+        raise DataError(f"{error.filename} cannot be read: {error.strerror}", UNREADABLE) from None
     source.check_limit(files[0] if len(files) == 1 else f"the table in {files[0].parent}", size, source.MOST_BYTES, "bytes")
     sources, notes = list[Source](), list[str]()
     for file in files:
@@ -72,10 +74,12 @@ def open_table(files: Sequence[Path], format: TableFormat = TableFormat(), expec
             notes.append(f"{file} is empty, and is left out")
         except ModuleNotFoundError as error:
             raise DataError(
-                f"reading {file} needs the package {error.name}; install foglearn with the extra `tables` (see `fogctl docs tables`)"
+                f"reading {file} needs the package {error.name}; install foglearn with the extra `tables` (see `fogctl docs tables`)",
+                f"reading it needs the package {error.name}; install foglearn with the extra `tables`",
             ) from None
     first = sources[0]
-    return TableFiles(tuple(files), first.names, first.has_header, tuple((each, _places(first, each)) for each in sources), format, tuple(notes))
+    placed = tuple((each, _places(first, each)) for each in sources)
+    return TableFiles(tuple(files), first.names, first.has_header, first.names_certain, placed, format, tuple(notes))
 
 
 def _source(file: Path, format: TableFormat, expected: Collection[str]) -> Source:
@@ -99,11 +103,17 @@ def _places(first: Source, other: Source) -> Sequence[int]:
         return [places[name] for name in first.names]
     if first.has_header != other.has_header:
         named, bare = (first, other) if first.has_header else (other, first)
-        raise DataError(f"{bare.where} has no header, but {named.where} has; give all files of a table the same header")
+        raise DataError(
+            f"{bare.where} has no header, but {named.where} has; give all files of a table the same header",
+            "only some of its files have a header; give all of them the same",
+        )
     if lacking := [name for name in first.names if name not in places]:
         difference = f"has no column {lacking[0][:40]!r}, which {first.where} has"
     elif extra := [name for name in other.names if name not in set(first.names)]:
         difference = f"has a column {extra[0][:40]!r}, which {first.where} has not"
     else:
         difference = f"has {len(other.names)} columns that cannot be matched by name with the {len(first.names)} of {first.where}"
-    raise DataError(f"{other.where} {difference}; give all files of a table the same columns, or move the file away")
+    raise DataError(
+        f"{other.where} {difference}; give all files of a table the same columns, or move the file away",
+        "its files have different columns; give all of them the same",
+    )

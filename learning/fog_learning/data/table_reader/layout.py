@@ -51,6 +51,13 @@ class Layout:
     """The decimal marks that the first rows prove."""
     notes: tuple[str, ...]
 
+    @property
+    def names_certain(self) -> bool:
+        """Whether the header cannot be a row of values, whatever the job says: it has a usual name of a label, or no value above numbers."""
+        if any(name.lower() in ("label", "class", "target") for name in self.names):
+            return True
+        return any(not is_missing(self.names[at]) for at in self.numbers) and not any(map(is_value, self.names))
+
     def left_out(self, where: str, row: Row, left: Counter[str]) -> bool:
         """Whether a row is not one of values, in which case it is counted in `left`. DataError if it does not fit the table."""
         fields, count = row.fields, len(self.names)
@@ -68,10 +75,16 @@ class Layout:
                 left["repeated header"] += 1
                 return True
             if sorted(written) == sorted(self.header[:count]) and not all(map(is_number, written)):
-                raise DataError(f"{where}, line {row.line}: the header is repeated with its columns in another order; split the file there")
+                raise DataError(
+                    f"{where}, line {row.line}: the header is repeated with its columns in another order; split the file there",
+                    "the header is repeated with its columns in another order; split the file there",
+                )
         if len(fields) < count or (len(fields) > count and "".join(fields[max(count, len(self.header)) :]).strip()):
             first_row = "the header" if self.header else "the table"
-            raise DataError(f"{where}, line {row.line}: {len(fields)} fields, {first_row} has {count}; correct or remove the row")
+            raise DataError(
+                f"{where}, line {row.line}: {len(fields)} fields, {first_row} has {count}; correct or remove the row",
+                "a row has too few or too many fields; correct or remove the row",
+            )
         return False
 
     def _is_remark(self, fields: list[str]) -> bool:
@@ -107,7 +120,7 @@ def find_layout(where: str, first_rows: Sequence[Row], format: TableFormat, expe
     """The layout that the first rows below `skip_rows` show. DataError if there are none."""
     rows = [row for row in filled(first_rows) if not _ANNOTATION.match(row.fields[0])]
     if not rows:
-        raise Empty(f"{where} is empty; its first line must be the names of the columns")
+        raise Empty(f"{where} is empty; its first line must be the names of the columns", "a file is empty")
     source.check_limit(where, max(len(row.fields) for row in rows), source.MOST_COLUMNS, "columns", "put the rows into an npz file")
     width = usual_width(rows)
     names_known = {*expected, *_USUAL_NAMES}

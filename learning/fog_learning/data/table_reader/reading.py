@@ -48,7 +48,7 @@ class _Part:
     def _read_texts(self, wanted: list[int]) -> None:
         batches = list(self.source.batches([self.places[at] for at in wanted], (), Findings()))
         if sum(len(batch.lines) for batch in batches) != self.rows:
-            raise DataError(f"{self.source.where} changed while it was read; try again")
+            raise DataError(f"{self.source.where} changed while it was read; try again", "a file changed while it was read; try again")
         self.texts.update({at: [batch.columns[index] for batch in batches] for index, at in enumerate(wanted)})
 
     def text(self, at: int) -> list[Arrow]:
@@ -91,7 +91,9 @@ def read_table(
             columns[at], found = _column(parts, at, kind, format)
             _check_ends(parts, at, columns[at])
         except typed.Wrong as wrong:
-            raise (Unclear if wrong.unclear else DataError)(f"{where(wrong.row)}, column {name}: {wrong.why}") from None
+            raise (Unclear if wrong.unclear else DataError)(
+                f"{where(wrong.row)}, column {name}: {wrong.why}", f"in column {name}, {wrong.fault}"
+            ) from None
         for part, note in found:
             said.setdefault(note if note == typed.DECIMAL_COMMA else f"in column {name}, {note}", {})[part.source.where] = None
         for part in parts:
@@ -147,7 +149,8 @@ def _check_ends(parts: Sequence[_Part], at: int, column: Column) -> None:
     for part, end in zip(parts, accumulate(part.rows for part in parts), strict=True):
         if part.findings.open_end and part.places[at] == len(part.source.names) - 1 and (why := _cut_short(column, end - 1)):
             remedy = "complete or remove the line, or add a line end if it is right"
-            raise typed.Wrong(end - 1, f"the last line has no line end and seems to be cut off, since {why}; {remedy}")
+            fault = "the last line has no line end and seems to be cut off"
+            raise typed.Wrong(end - 1, f"{fault}, since {why}; {remedy}", f"{fault}; {remedy}")
 
 
 def _cut_short(column: Column, row: int) -> str:
@@ -178,4 +181,7 @@ def _check_totals(parts: Sequence[_Part], columns: Mapping[int, Column], where: 
             if np.isfinite(last) and abs(last) > 2 * abs(above[-1]) and np.isfinite(above).all() and np.count_nonzero(above) >= 7:
                 sums += bool(abs(last) > 2 * np.abs(above).max() and abs(above.sum() - last) <= 1e-3 * abs(last))  # a sheet saves rounded numbers
         if sums and 2 * sums >= len(numbers[:20]):
-            raise DataError(f"{where(end - 1)}: the row holds the totals of the rows above; remove it")
+            raise DataError(
+                f"{where(end - 1)}: the row holds the totals of the rows above; remove it",
+                "the last row holds the totals of the rows above; remove it",
+            )

@@ -41,7 +41,9 @@ class Parquet(Source):
         source.check_limit(file, len(schema) * self._rows, source.MOST_VALUES, "values")
         self._written = schema.names
         if len(set(self._written)) < len(schema):
-            raise DataError(f"{file} has several columns of one name; give each a unique name")
+            raise DataError(
+                f"{file} has several columns of one name; give each a unique name", "two columns have the same name; give each a unique name"
+            )
         self.names = tuple("" if name.startswith("__index_level_") else " ".join(name.split()) for name in self._written)
         self.numbers = {at for at, each in enumerate(schema.types) if pa.types.is_integer(each) or pa.types.is_floating(each)}
 
@@ -53,7 +55,7 @@ class Parquet(Source):
             with parquet.ParquetFile(self.file) as opened:
                 yield opened
         except (OSError, pa.ArrowException, UnicodeError) as error:
-            raise DataError(f"{self.file} cannot be read as Parquet: {str(error)[:200]}") from None
+            raise DataError(f"{self.file} cannot be read as Parquet: {str(error)[:200]}", "a file cannot be read as Parquet") from None
 
     def batches(self, places: Sequence[int], numbers: Collection[int], findings: Findings) -> Iterator[Batch]:
         """See Source."""
@@ -80,7 +82,8 @@ class Parquet(Source):
             return compute.coalesce(column.cast(pa.string()), strings([""])[0])
         except (pa.ArrowNotImplementedError, pa.ArrowInvalid):
             raise DataError(
-                f"{self.file}, column {self.names[at]}: values of type {column.type} cannot be used; leave it out with data.ignore"
+                f"{self.file}, column {self.names[at]}: values of type {column.type} cannot be used; leave it out with data.ignore",
+                f"column {self.names[at]} has a type that cannot be used; leave it out with data.ignore",
             ) from None
 
 
@@ -97,7 +100,7 @@ class JsonLines(Source):
                 if names:
                     break
         if not names:
-            raise Empty(f"{file} is empty; each of its lines must be a JSON object")
+            raise Empty(f"{file} is empty; each of its lines must be a JSON object", "a file is empty")
         source.check_limit(file, len(names), source.MOST_COLUMNS, "columns", "put the rows into an npz file")
         self.names, self.numbers = tuple(names), range(len(names))
 
@@ -109,9 +112,15 @@ class JsonLines(Source):
                     record = decode(written)
                     fields = dict(_flat(record, "")) if isinstance(record, dict) else None
                 except (ValueError, RecursionError) as error:
-                    raise DataError(f"{self.file}, line {line}: not JSON ({getattr(error, 'msg', 'too deep')}); correct or remove the line") from None
+                    raise DataError(
+                        f"{self.file}, line {line}: not JSON ({getattr(error, 'msg', 'too deep')}); correct or remove the line",
+                        "a line is not JSON; correct or remove it",
+                    ) from None
                 if fields is None:
-                    raise DataError(f'{self.file}, line {line}: each line must be a JSON object, such as {{"speed": 12, "label": "idle"}}')
+                    raise DataError(
+                        f'{self.file}, line {line}: each line must be a JSON object, such as {{"speed": 12, "label": "idle"}}',
+                        "a line is not a JSON object; correct or remove it",
+                    )
                 yield line, fields
 
     def batches(self, places: Sequence[int], numbers: Collection[int], findings: Findings) -> Iterator[Batch]:
@@ -154,6 +163,7 @@ class Workbook(Source):
         rows = [row for row in self._rows((format.skip_rows or 0) + 1, 300) if any(row.fields)]
         self._layout = layout = find_layout(self.where, rows, format, expected)
         self.names, self.has_header, self.notes, self.numbers = layout.names, bool(layout.header), layout.notes, layout.numbers
+        self.names_certain = layout.names_certain
         if others:
             self.notes = (f"the sheet {others[0]} holds no table, and is left out (data.format.sheet overrides this)", *self.notes)
 
@@ -183,18 +193,27 @@ def _sheet(file: Path, wanted: str | None) -> tuple[str, list[list[Any]], list[s
         with file.open("rb") as stream:
             book = CalamineWorkbook.from_filelike(stream)
         if wanted is not None and wanted not in book.sheet_names:
-            raise DataError(f"{file} has no sheet {wanted}, which data.format.sheet names (found: {', '.join(book.sheet_names)})")
+            raise DataError(
+                f"{file} has no sheet {wanted}, which data.format.sheet names (found: {', '.join(book.sheet_names)})",
+                f"the workbook has no sheet {wanted}, which data.format.sheet names",
+            )
         names = [wanted] if wanted else [each.name for each in book.sheets_metadata if each.visible == SheetVisibleEnum.Visible]
         used = [sheet for sheet in map(book.get_sheet_by_name, names) if sheet.height]
         sheets = [sheet for sheet in used if sheet.height > 1 and sheet.width > 1] or used
         if len(sheets) > 1:
-            raise Unclear(f"{file} has data in the sheets {', '.join(sheet.name for sheet in sheets)}; set data.format.sheet")
+            raise Unclear(
+                f"{file} has data in the sheets {', '.join(sheet.name for sheet in sheets)}; set data.format.sheet",
+                "the workbook has data in several sheets; set data.format.sheet",
+            )
         if not sheets:
-            raise Empty(f"{file} is empty; its first row must be the names of the columns")
+            raise Empty(f"{file} is empty; its first row must be the names of the columns", "a file is empty")
         top = (sheets[0].start or (0, 0))[0]
         return sheets[0].name, [[]] * top + sheets[0].to_python(), [sheet.name for sheet in used if sheet is not sheets[0]]
     except (OSError, EOFError, zipfile.BadZipFile, zlib.error, NotImplementedError, RuntimeError, CalamineError) as error:
-        raise DataError(f"{file} cannot be read as a workbook ({str(error)[:200]}); save it as xlsx without a password, or as CSV") from None
+        raise DataError(
+            f"{file} cannot be read as a workbook ({str(error)[:200]}); save it as xlsx without a password, or as CSV",
+            "a file cannot be read as a workbook; save it as xlsx without a password, or as CSV",
+        ) from None
 
 
 def _check_size(file: Path) -> None:

@@ -25,7 +25,10 @@ MOST_CELLS: Final = 20_000_000
 def check_limit(where: object, found: int, most: int, unit: str, remedy: str = "use a part of the rows") -> None:
     """DataError if `found` is more than `most`."""
     if found > most:
-        raise DataError(f"{where} has more than {most:,} {unit}, which is the limit; {remedy} (see `fogctl docs tables`)")
+        raise DataError(
+            f"{where} has more than {most:,} {unit}, which is the limit; {remedy} (see `fogctl docs tables`)",
+            f"it has more than {most:,} {unit}, which is the limit; {remedy}",
+        )
 
 
 Arrow = Any
@@ -58,6 +61,8 @@ class Source:
     where: str
     names: tuple[str, ...]
     has_header: bool = True
+    names_certain: bool = True
+    """As of TableFiles."""
     numbers: Collection[int] = ()
     """Places of the columns that are worth trying as plain numbers."""
     decimal: str | None = None

@@ -11,7 +11,8 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import IO, Final, cast
 
-from fog_learning.data.errors import DataError
+from fog_common.disclosure import public
+from fog_learning.data.errors import UNREADABLE, DataError
 from fog_learning.data.table_reader import source
 
 _BOMS: Final = (
@@ -52,9 +53,12 @@ def blocks(file: Path, encoding: str | None, size: int, notes: list[str]) -> Gen
                 yield line, rest
     except UnicodeError as error:
         why = getattr(error, "reason", error)
-        raise DataError(f"{file} is not {codec} text in or after line {line} ({why}); set data.format.encoding, or save it as UTF-8") from None
+        raise DataError(
+            f"{file} is not {codec} text in or after line {line} ({why}); set data.format.encoding, or save it as UTF-8",
+            "a file has another encoding than expected; set data.format.encoding, or save it as UTF-8",
+        ) from None
     except (OSError, EOFError, zlib.error) as error:
-        raise DataError(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}") from None
+        raise DataError(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}", UNREADABLE) from None
 
 
 def _opened(file: Path) -> IO[bytes]:
@@ -66,13 +70,16 @@ def _opened(file: Path) -> IO[bytes]:
 
 def _codec(file: Path, head: bytes, encoding: str | None, notes: list[str]) -> str:
     if other := next((name for magic, name in _OTHER_FORMATS.items() if head.startswith(magic)), None):
-        raise DataError(f"{file} is not text but {other}; give it the suffix of its format, or save it as CSV")
+        raise DataError(
+            f"{file} is not text but {other}; give it the suffix of its format, or save it as CSV",
+            "a file is not text; give it the suffix of its format, or save it as CSV",
+        )
     codec = next((name for bom, name in _BOMS if head.startswith(bom)), None)
     if codec is None and encoding is not None:
         try:
             "".encode(encoding)
         except (LookupError, ValueError):
-            raise DataError(f"data.format.encoding: {encoding!r} is not known; usual ones are utf-8, utf-16 and windows-1252") from None
+            raise DataError(public(f"data.format.encoding: {encoding!r} is not known; usual ones are utf-8, utf-16 and windows-1252")) from None
         if codecs.lookup(encoding).name != "utf-16":
             return encoding
     if codec is None:

@@ -31,10 +31,10 @@ _SAMPLE: Final = 1000
 
 
 class Wrong(Exception):
-    """A value cannot be read. The caller knows the file and the column."""
+    """A value cannot be read. The caller knows the file and the column. fault: as of DataError."""
 
-    def __init__(self, row: int, why: str, unclear: bool = False) -> None:
-        self.row, self.why, self.unclear = row, why, unclear
+    def __init__(self, row: int, why: str, fault: str, unclear: bool = False) -> None:
+        self.row, self.why, self.fault, self.unclear = row, why, fault, unclear
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,9 +64,12 @@ class Texts:
             values.append(value)
         return np.array(values, np.float64)[self.codes]
 
+    def first_row(self, text: str) -> int:
+        return int(np.argmax(self.codes == self.each.index(text)))
+
     def wrong(self, text: str, why: str, unclear: bool = False) -> Wrong:
-        """About the first row with this text."""
-        return Wrong(int(np.argmax(self.codes == self.each.index(text))), f"{text[:40]!r} {why}", unclear)
+        """About the first row with this text. why: follows the text, and holds no value itself."""
+        return Wrong(self.first_row(text), f"{text[:40]!r} {why}", f"a value {why}", unclear)
 
 
 def infer(chunks: Sequence[Arrow], format: TableFormat) -> ColumnKind:
@@ -130,8 +133,9 @@ def numbers(chunks: Sequence[Arrow], given: str | None, around: str | None, usua
         readings = [(text, point, comma) for text, point, comma in both if point is not None or comma is not None]
         decimal = next(("." if comma is None else "," for _, point, comma in readings if None in (point, comma)), None)
         if decimal is None and (doubt := next((each for each in readings if "," in each[0] or usual == ","), None)):
-            why = f"may be {doubt[1]:g} or {doubt[2]:g}; set data.format.decimal to '.' or ','"
-            raise texts.wrong(doubt[0], why, unclear=True)
+            remedy = "set data.format.decimal to '.' or ','"
+            why = f"{doubt[0][:40]!r} may be {doubt[1]:g} or {doubt[2]:g}; {remedy}"
+            raise Wrong(texts.first_row(doubt[0]), why, f"the decimal mark is unclear; {remedy}", unclear=True)
     mark = decimal or "."
     values = texts.values(lambda text: number(text, mark), f"is not a number; {_REMEDY}")
     other = "," if mark == "." else "."

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from fog_common.disclosure import public
 from fog_common.wire.inputs import InputColumn, Inputs, Scale
 from fog_learning.data import NoData
 from fog_learning.data.base import DataError, Dataset
@@ -28,7 +29,7 @@ def captured_dataset(job: JobFile, path: str, inputs: Inputs, files: Mapping[str
     x, columns, section = arrays[0], tuple[InputColumn, ...](), pretrained_of(job.model)
     shape = (sum(each.shape[1] for each in arrays), *x.shape[2:]) if inputs.columns and x.ndim > 1 else x.shape[1:]
     if shape != (wanted := () if inputs.text else section.raw_shape if section else inputs.raw_shape):
-        raise DataError(f"the captured examples have shape {shape}, and the version takes {wanted}; retrain the version that is served")
+        raise DataError(public(f"the captured examples have shape {shape}, and the version takes {wanted}; retrain the version that is served"))
     if section is not None and inputs.text:
         x = TextTokenizer(read_description(find_base(section, files), section.source).tokenizer, section.max_tokens)(x.tolist())
     elif inputs.columns:
@@ -63,7 +64,7 @@ def _raw(columns: Sequence[InputColumn], arrays: Sequence[Array]) -> Array:
 def only_captured(dataset: Dataset | None, *_: Any) -> Dataset:
     """In place of the reader of a job with `old_rows: 0`."""
     if dataset is None:
-        raise NoData("this node has no labelled examples to train on, and with old_rows: 0 it reads no others; leave it out")
+        raise NoData(public("this node has no labelled examples to train on, and with old_rows: 0 it reads no others; leave it out"))
     return dataset
 
 
@@ -77,5 +78,8 @@ def like_version(inputs: Inputs, read: Callable[[Data], Dataset], data: Data) ->
     ):
         if own != wanted:
             found, needed = (some_names([*map(str, each)]) or "without names" for each in (own, wanted))
-            raise DataError(f"data set {data.name} has the {what} {found}, and the version to retrain has {needed}; use the `data` of its own job")
+            raise DataError(
+                f"data set {data.name} has the {what} {found}, and the version to retrain has {needed}; use the `data` of its own job",
+                f"data set {data.name} has other {what} than the version to retrain; use the `data` of its own job",
+            )
     return dataset

@@ -11,6 +11,7 @@ from typing import Any, Final
 import numpy as np
 from msgspec import UNSET
 
+from fog_common.disclosure import framed, problem_of, public
 from fog_common.errors import FogError, OpError
 from fog_common.telemetry.speed import Speed
 from fog_common.wire import tensors
@@ -89,7 +90,7 @@ class LearnerBackend:
                 self._inspect()
                 self._problems = []
             except FogError as error:
-                self._problems = [str(error)]
+                self._problems = [problem_of(error)]
                 self.close()
         return self._problems
 
@@ -186,7 +187,7 @@ class LearnerBackend:
     @property
     def shared(self) -> SharedWeights:
         if self._shared is None:
-            raise OpError("no node has reported yet which arrays the job's Learner shares")
+            raise OpError(public("no node has reported yet which arrays the job's Learner shares"))
         return self._shared
 
     @property
@@ -213,7 +214,7 @@ class LearnerBackend:
             first = Arrays(groups["weights"])
             if reserved := sorted(first.keys() - self._model(first).keys()):
                 raise OpError(
-                    f"initial_weights names an array {reserved[0][:80]!r}, but a job with a strategy reserves the prefix {BESIDE}; rename it"
+                    public(f"initial_weights names an array {reserved[0][:80]!r}, but a job with a strategy reserves the prefix {BESIDE}; rename it")
                 )
             if self.job.retrain:
                 first = self._inherited(self.job.retrain.model, first)
@@ -224,7 +225,9 @@ class LearnerBackend:
     def _inherited(self, version: str, first: Arrays) -> Arrays:
         stored = load_weights(version, self._options["weights"] or {}, {}).arrays
         if _layout(stored) != _layout(first):
-            raise OpError(f"initial_weights gives other names, shapes or dtypes than {version} has; use the code and arguments of its own job")
+            raise OpError(
+                public(f"initial_weights gives other names, shapes or dtypes than {version} has; use the code and arguments of its own job")
+            )
         return Arrays({name: stored[name].copy() for name in first})
 
     def _prepare_late(self) -> None:
@@ -233,10 +236,10 @@ class LearnerBackend:
         try:
             self._describe(min(self._slots.values(), default=0), central=not self._slots)
             if agreed is not None and agreed.layout != self.layout:
-                raise OpError("initial_weights gives other names, shapes or dtypes here than on the nodes with which the job began")
+                raise OpError(public("initial_weights gives other names, shapes or dtypes here than on the nodes with which the job began"))
         except FogError as error:
             self._first, self._shared = None, agreed
-            self._on_unfit(str(error))
+            self._on_unfit(problem_of(error))
             raise
 
     def _model(self, weights: Arrays) -> Arrays:
@@ -262,7 +265,7 @@ class LearnerBackend:
             require_fit(groups["weights"], model)
         except OpError as error:
             hint = "the training has diverged" if "NaN" in str(error) else "keep the names, shapes and dtypes of initial_weights"
-            raise OpError(f"train returned weights in which {error}; {hint}") from None
+            raise OpError(public(f"train returned weights in which {error}; {hint}")) from None
         if not trial_s:
             beside = returned_beside(beside, groups.get("extras", {}))
         outputs = {"weights": Arrays(groups["weights"] | beside)}
@@ -345,7 +348,7 @@ class LearnerBackend:
         try:
             self._describe(central=True)
         except FogError as error:
-            raise OpError(f"{error}; {ELSEWHERE}" if alone else str(error)) from None
+            raise OpError(framed("", problem_of(error), f"; {ELSEWHERE}" if alone else "")) from None
         if self._trial:
             self._try_evaluation("evaluate", 0, central=True)
 
@@ -353,7 +356,7 @@ class LearnerBackend:
         answer = self._evaluate(self.first_arrays(), slot, central, TRIAL_S)
         self.seconds[op] = answer["seconds"]
         if "numbers" in answer and not self.job.evaluates_privately and (missing := missing_metrics(self.job, answer["numbers"])):
-            raise OpError("; ".join(missing))
+            raise OpError(public("; ".join(missing)))
 
 
 def _layout(arrays: Arrays) -> str:
@@ -362,16 +365,16 @@ def _layout(arrays: Arrays) -> str:
 
 def _require_finite(arrays: Arrays, buffers: Collection[str], what: str) -> None:
     if bad := next((name for name, array in arrays.items() if name not in buffers and not is_finite(array)), None):
-        raise OpError(f"{what}: {bad[:80]!r} holds NaN or infinity")
+        raise OpError(public(f"{what}: {bad[:80]!r} holds NaN or infinity"))
 
 
 def _described(first: Arrays, named: Collection[str]) -> SharedWeights:
     """named: by `Learner.buffers`. Arrays of whole numbers are buffers in any case."""
     if unknown := sorted(set(named) - first.keys()):
-        raise OpError(f"buffers names {unknown[0][:80]!r}, which initial_weights does not return")
+        raise OpError(public(f"buffers names {unknown[0][:80]!r}, which initial_weights does not return"))
     buffers = {*named, *(name for name, array in first.items() if array.dtype.kind != "f")}
     if not any(array.size for name, array in first.items() if name not in buffers):
-        raise OpError("initial_weights returned nothing to train; return at least one array of floats")
+        raise OpError(public("initial_weights returned nothing to train; return at least one array of floats"))
     _require_finite(first, buffers, "initial_weights")
     dtypes = {name: TYPE_NAMES[array.dtype] for name, array in first.items() if array.dtype != np.float32}
     return SharedWeights(_layout(first), sum(array.size for array in first.values()), first.size_bytes, dtypes, tuple(sorted(buffers)))

@@ -59,6 +59,7 @@ def whole_dataset(job: JobFile, read: ReadDataset, paths: Mapping[str, str], env
         image=(data.name == job.data.name and data.image) or ImageSection(),
         input_shape=() if data.views else tuple(job.model.get("input_shape") or ()),
         reading="whole" if data.arrive is not None and data.arrive.rate == "live" else "lazy",  # such files are rewritten during the job
+        private=bool(job.privacy.dp),
     )
     dataset = read(data.name, paths, env, columns)
     if job.privacy.dp and data.local and not job.regression:

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from msgspec import UnsetType
 
+from fog_common.disclosure import framed, joined, problem_of, public
 from fog_common.errors import ConfigError, FogError, OpError
 from fog_common.telemetry.speed import Speed
 from fog_common.wire.findings import BlockReport, ClassSet
@@ -65,11 +66,11 @@ class PlainBackend:
 
     def preflight(self) -> list[str]:
         try:
-            return [lack] if (lack := shape_unsaid(self.job)) else self._inspect()
+            return [public(lack)] if (lack := shape_unsaid(self.job)) else [public(text) for text in self._inspect()]
         except NoData as error:
-            return [f"{error}; {SAY_SHAPE}"]
+            return [framed("", problem_of(error), f"; {SAY_SHAPE}")]
         except FogError as error:
-            return [str(error)]
+            return [problem_of(error, reads_rows=False)]
 
     def speed(self) -> Speed:
         """Without figures of ops, because the standard op needs torch."""
@@ -181,9 +182,9 @@ class PlainBackend:
     def _open(self, name: Engine) -> Backend:
         try:
             engine = open_backend(name, self.job, *self._assigned[:2], **self._options)
-            why = "; ".join(engine.preflight())
+            why = joined(engine.preflight())
         except ConfigError as error:
-            why = str(error)
+            why = problem_of(error, reads_rows=False)
         if why:
             self._on_unfit(why)
             raise OpError(why)

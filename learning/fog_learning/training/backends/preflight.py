@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from fog_common.buffers import is_large
+from fog_common.disclosure import Problem, framed, problem_of, public
 from fog_common.errors import ConfigError, FogError
 from fog_common.program.heap import release_spare
 from fog_common.sealing.vocabulary import with_words, words_of
@@ -76,7 +77,7 @@ def step_on_rows(backend: TensorBackend, slot: int) -> str:
     own = backend.models.built().to(backend.device).eval() if spec.factory else None
     rows = backend.rows.train(slot).x
     if own is not None and takes_whole(own) and any(block.dtype.kind == "f" and (block % 1).any() for block in blocks(rows)):
-        return f"model {spec.name} takes whole numbers only, such as token ids, but this node's data has other values"
+        return public(f"model {spec.name} takes whole numbers only, such as token ids, but this node's data has other values")
     normalises = own is not None and any(isinstance(layer, _BatchNorm) for layer in own.modules())
     if own is not None and is_large(sum(each.nbytes for each in own.parameters())):
         own = None  # it is built again after the step, which needs the memory
@@ -85,20 +86,20 @@ def step_on_rows(backend: TensorBackend, slot: int) -> str:
             if op.trial:
                 function_of(op.trial)(small, slot)
         release_spare()
-        if spec.factory:
+        if spec.factory and not backend.job.privacy.per_row:  # a module could keep what it sees outside the private step
             own = backend.models.built().to(backend.device).eval() if own is None else own
             with torch.no_grad():
                 if not bool(torch.isfinite(own(x)).all()):
-                    return f"model {spec.name} gives NaN or infinity when it is evaluated on rows of this node"
+                    return public(f"model {spec.name} gives NaN or infinity when it is evaluated on rows of this node")
     except FogError as error:
-        return f"a training step on {len(x)} rows of this node fails: {error}"
+        return framed(f"a training step on {len(x)} rows of this node fails: ", problem_of(error))
     except Exception as error:  # a user's module may raise any exception
         advice = (
             "BatchNorm cannot train on batches of one row: choose nodes with more rows and train.batch_size above 1, or use GroupNorm"
             if len(x) == 1 and normalises
             else ""
         )
-        return f"model {spec.name} fails in a training step on {len(x)} rows of this node: {error}{advice and '; ' + advice}"
+        return framed(f"model {spec.name} fails in a training step on {len(x)} rows of this node: ", problem_of(error), advice and f"; {advice}")
     return ""
 
 
@@ -120,9 +121,9 @@ def column_problems(job: JobFile, dataset: Dataset, examples: ExampleSet) -> lis
     if key := next((key for key, wrong in unfit.items() if wrong), ""):
         other = wide or next((column for column in dataset.columns if column.kind != "number"), None)
         if other is None:
-            return [f"{key} does not work with data.missing: {job.data.missing}; set data.missing: drop; see `fogctl docs columns`"]
+            return [public(f"{key} does not work with data.missing: {job.data.missing}; set data.missing: drop; see `fogctl docs columns`")]
         remedy = "leave it out with data.ignore, or write it as numbers; see `fogctl docs columns`"
-        return [f"{key} does not work with column {other.name} of data set {dataset.name}, which holds {other.kind}s; {remedy}"]
+        return [public(f"{key} does not work with column {other.name} of data set {dataset.name}, which holds {other.kind}s; {remedy}")]
     return [f"data set {dataset.name}: {why}"] if (why := too_many_words(dataset.features, words_of(examples))) else []
 
 
@@ -155,21 +156,24 @@ def inspect(backend: TensorBackend, device: Device, slots: Iterable[int], evalua
     The first check that finds a problem is the last one, since later checks build on it.
     """
     found, slots = Findings(), set(slots)
-    checks: tuple[Callable[[], list[str]], ...] = (
+    of_model: tuple[Callable[[], list[str]], ...] = (
         lambda: _device(device),
         lambda: [lack] if (lack := shape_unsaid(backend.job)) else [],
         lambda: _model(backend, found, alone=not slots, idle=not (slots or _rates(backend, slots, evaluates))),
         lambda: _weights(backend, found),
         lambda: _private_model(backend) if slots and backend.job.privacy.dp else [],
+    )
+    on_rows: tuple[Callable[[], list[str]], ...] = (
         lambda: _data(backend, found, slots, evaluates) if method_of(backend.job).reads_data else [],
         lambda: _step(backend, slots),
         lambda: [problem for other in others for problem in _model(other, Findings(), alone=False, idle=False) or _step(other, slots)],
     )
-    for check in checks:
+    for check in (*of_model, *on_rows):
+        reads_rows = check in on_rows
         try:
-            found.problems += check()
+            found.problems += check() if reads_rows else map(public, check())
         except FogError as error:
-            found.problems.append(str(error))
+            found.problems.append(problem_of(error, reads_rows=reads_rows))
         if found.problems:
             break
     return found
@@ -188,7 +192,7 @@ def _model(backend: TensorBackend, found: Findings, alone: bool, idle: bool) -> 
     except NoData as error:
         if not idle:
             raise
-        raise NoData(f"{error}; {SAY_SHAPE}") from None
+        raise NoData(framed("", problem_of(error), f"; {SAY_SHAPE}")) from None
     if not spec.factory:
         shapes = spec.parameter_shapes()
         found.layout = _layout(backend, {name: (NAMES[backend.dtype], shape) for name, shape in shapes.items()})
@@ -289,9 +293,9 @@ def _data_set(backend: TensorBackend, found: Findings, name: str, rows: FileRows
         hint = "this node needs it only to evaluate the model; set `evaluation: {where: federated}` to leave that to the nodes with data"
         if job.privacy.dp:
             hint = "this node needs it only to evaluate the model; give it rows that need no protection, or set `evaluation: {where: none}`"
-        raise DataError(f"{error}; {hint}") from None
+        raise DataError(framed("", problem_of(error), f"; {hint}")) from None
     if job.privacy.dp and (telling := _telling(job, dataset)):
-        return [telling]
+        return [public(telling)]
     if dataset.columns and (unfit := column_problems(job, dataset, rows.examples())):
         return unfit
     spec, problems = backend.models.spec, []
@@ -301,22 +305,29 @@ def _data_set(backend: TensorBackend, found: Findings, name: str, rows: FileRows
     wanted = backend.models.branch(slot, 1).input_shape if method_of(job).branches else spec.input_shape
     if (shape := rows.shape(slot)[0]) != wanted and not (job.retrain and dataset.columns):
         columns = f" (columns {', '.join(dataset.features[:SHOWN])}; data.features and data.ignore choose)" if dataset.features else ""
-        problems.append(f"data set {dataset.name} has examples of shape {shape}{columns}, the model expects {wanted}")
+        problems.append(public(f"data set {dataset.name} has examples of shape {shape}{columns}, the model expects {wanted}"))
     top = int(max(dataset.train_y.max(initial=0), dataset.test_y.max(initial=0)))
     if job.regression and dataset.classes != spec.classes:
+        targets = dataset.classes  # the columns that are learned
         problems.append(
-            f"data set {dataset.name} has {dataset.classes} numbers to learn per row, the model gives {spec.classes}; set model.classes: "
-            f"{dataset.classes}"
+            public(f"data set {dataset.name} has {targets} numbers to learn per row, the model gives {spec.classes}; set model.classes: {targets}")
         )
     if not job.regression and top >= spec.classes:
         remedy = "; ".join((f"set model.classes: {top + 1} or more", *likely_mistakes(dataset)))
-        problems.append(f"data set {dataset.name} has labels up to {top}, the model has {spec.classes} outputs; {remedy}")
+        where = f" in column {job.data.label}" if job.data.label and dataset.features else ""
+        problems.append(
+            Problem(
+                f"data set {dataset.name} has labels up to {top}, the model has {spec.classes} outputs; {remedy}",
+                f"data set {dataset.name} has a label{where} that is too large for the model's {spec.classes} outputs; "
+                "check data.label, or raise model.classes",
+            )
+        )
     if (rates or job.evaluation.by == "data_node") and not len(dataset.test_y):
-        problems.append(f"data set {dataset.name} has no test part on this node, which evaluates; set evaluation.where: federated")
+        problems.append(public(f"data set {dataset.name} has no test part on this node, which evaluates; set evaluation.where: federated"))
     if isinstance(job.data.scale, GivenScale) and {len(job.data.scale.shift), len(job.data.scale.divide)} - {1, dataset.input_shape[0]}:
         width = dataset.input_shape[0]
         problems.append(
-            f"data.scale: shift and divide need one number, or one for each of the {width} channels or columns of data set {dataset.name}"
+            public(f"data.scale: shift and divide need one number, or one for each of the {width} channels or columns of data set {dataset.name}")
         )
     if not problems:
         examples = _told(rows.examples(), job.data, owns=bool(slots))
@@ -346,9 +357,10 @@ def _rounded(backend: TensorBackend, dataset: Dataset, slot: int) -> tuple[list[
     dtype = str(backend.dtype).removeprefix("torch.")
     same, beyond = (", ".join(names[at] for at in columns[:5]) for columns in backend.rows.train(slot).rounded())
     hint = "set data.scale: shared, or numbers that fit"
+    fault = f"column {beyond} is beyond {dtype} after data.scale; {hint}"
     return (
         [f"{dataset.origin}: {dtype} has one value for all rows of column {same} after data.scale; {hint}"] if same else [],
-        [f"{dataset.origin}: column {beyond} is beyond {dtype} after data.scale; {hint}"] if beyond else [],
+        [Problem(f"{dataset.origin}: {fault}", f"data set {dataset.name}: {fault}", f"{dataset.origin}: {fault}")] if beyond else [],
     )
 
 
@@ -382,8 +394,8 @@ def class_set(dataset: Dataset, outputs: int) -> ClassSet:
     """Meaning of the labels, for the coordinator to compare, and what a person should know of the data."""
     digest = hashlib.sha256("\n".join(dataset.class_names).encode()).hexdigest()[:16] if dataset.named else ""
     notes = tuple(note[:LONGEST_NOTE] for note in dataset.notes[:MOST_NOTES])
-    public = UNSET if dataset.public_x is None else public_digest(dataset.public_x)
-    return ClassSet(outputs, dataset.classes, digest, dataset.class_names[:SHOWN], notes, public)
+    public_rows = UNSET if dataset.public_x is None else public_digest(dataset.public_x)
+    return ClassSet(outputs, dataset.classes, digest, dataset.class_names[:SHOWN], notes, public_rows)
 
 
 def described(module: nn.Module, input_shape: tuple[int, ...], cuts: bool) -> tuple[BlockReport, ...]:

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 from msgspec.structs import replace as replace_keys
 
+from fog_common.disclosure import public
 from fog_common.wire.media import ImageInput, TextInput
 from fog_learning.data import Columns, DataError, Dataset
 from fog_learning.data.choice import listed
@@ -51,8 +52,10 @@ def _as_pixels(dataset: Dataset, image: ImageInput, source: str) -> Dataset:
     shape, dtype = dataset.input_shape, dataset.train_x.dtype
     if dtype != np.uint8 or len(shape) != 3 or shape[0] not in (1, 3):
         raise DataError(
-            f"{source} takes images, but data set {dataset.name} has examples of shape {shape} in {dtype}; give a folder of images for each "
-            "class, or an array of images in uint8"
+            public(
+                f"{source} takes images, but data set {dataset.name} has examples of shape {shape} in {dtype}; give a folder of images for each "
+                "class, or an array of images in uint8"
+            )
         )
     parts = {key: lazy_rows(_Resized(x := getattr(dataset, key), image), len(x)) for key in ("train_x", "test_x")}
     return replace(dataset, image=image, **parts)
@@ -82,9 +85,13 @@ def _as_tokens(dataset: Dataset, tokenizer: TextTokenizer, source: str) -> Datas
     texts = [column for column in dataset.columns if column.kind == "word"]
     texts = [column for column in texts if column.name.lower() == "text"] or texts
     if not texts:
-        raise DataError(f"{source} takes text, but data set {dataset.name} has no column with any; give a table with a text and a label in each row")
+        raise DataError(
+            public(f"{source} takes text, but data set {dataset.name} has no column with any; give a table with a text and a label in each row")
+        )
     if len(texts) > 1:
-        raise DataError(f"data set {dataset.name}: the text may be in {listed(each.name for each in texts)}; name its column in data.features")
+        raise DataError(
+            public(f"data set {dataset.name}: the text may be in {listed(each.name for each in texts)}; name its column in data.features")
+        )
     name, tokens = texts[0].name, tokenizer(texts[0].words)
     train, test = (tokens[x[:, dataset.features.index(name)].astype(np.int64)] for x in (dataset.train_x, dataset.test_x))
     notes = [note for note in dataset.notes if note not in kinds_note(dataset.columns)]

@@ -12,6 +12,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 from torch import Tensor
 
+from fog_common.disclosure import public
 from fog_common.errors import OpError
 from fog_common.wire.inputs import ExampleSet, InputColumn, Inputs, Scale
 from fog_learning.data import DataError, Dataset, partition
@@ -347,8 +348,10 @@ class FileRows:
     def _examples_of(self, x: Index, y: Index, slot: int) -> Examples:
         if not self._has_columns():
             raise DataError(
-                f"the columns of data set {self._job.data.name} are not of the kinds with which the job began: either its files have changed, or "
-                "the coordinator is too old for words, booleans, times and data.missing"
+                public(
+                    f"the columns of data set {self._job.data.name} are not of the kinds with which the job began: either its files have changed, or "
+                    "the coordinator is too old for words, booleans, times and data.missing"
+                )
             )
         raw = x if self._columns and self._told is None else None
         if self._columns:

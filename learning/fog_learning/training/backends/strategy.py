@@ -12,6 +12,7 @@ import numpy as np
 from msgspec import UNSET
 
 from fog_common.config import suggest
+from fog_common.disclosure import problem_of
 from fog_common.errors import FogError, OpError, Refused
 from fog_common.wire.inputs import Inputs
 from fog_common.wire.projects import STRATEGY_BARRED
@@ -134,7 +135,7 @@ class _WithStrategy:
                 self._try(self._strategy)
         except FogError as error:
             self._strategy.close()
-            return [str(error)]
+            return [problem_of(error, reads_rows=False)]
         return []
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:

@@ -1,0 +1,60 @@
+"""The full texts of errors that were not sent as they are, kept in the state folder for `fog-agent check`."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from fog_common.errors import ConfigError
+from fog_common.wire.clocks import utc
+from fog_common.wire.text import printable
+
+FOLDER: Final = "errors"
+MAX_JOBS: Final = 10
+MAX_PER_JOB: Final = 3
+
+
+class WithheldError(Struct, frozen=True):
+    job: str
+    at: float
+    """Unix time."""
+    error: str
+
+    @property
+    def text(self) -> str:
+        return f"job {self.job}, {utc(self.at)}: {self.error}"
+
+
+def record(state_dir: Path, job: str, error: str) -> None:
+    """Keep the error, with the newest ones of the newest jobs. On a full disk it is lost. Only one process at a time may write for a job."""
+    folder, new = state_dir / FOLDER, WithheldError(job, time.time(), printable(error))
+    with contextlib.suppress(OSError):
+        folder.mkdir(mode=0o700, exist_ok=True)
+        file = folder / f"{job}.json"
+        earlier = [each for each in _read(file) if each.error != new.error]
+        file.write_bytes(msgspec.json.encode([*earlier, new][-MAX_PER_JOB:]))
+        for old in sorted(folder.iterdir(), key=lambda each: each.stat().st_mtime_ns)[:-MAX_JOBS]:
+            old.unlink()
+
+
+def recorded(state_dir: Path) -> list[WithheldError]:
+    """Return the errors that are kept, the newest first. ConfigError if this user may not read them."""
+    try:
+        found = [each for file in (state_dir / FOLDER).iterdir() for each in _read(file)]
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    except OSError as error:
+        raise ConfigError(f"{state_dir / FOLDER} cannot be read: {error.strerror}; run this as root, or as the agent's user") from None
+    return sorted(found, key=lambda each: -each.at)
+
+
+def _read(file: Path) -> list[WithheldError]:
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=list[WithheldError])
+    except (FileNotFoundError, msgspec.MsgspecError):  # a power cut may have torn it
+        return []

@@ -1,0 +1,323 @@
+"""One marked row on a node with a privacy budget: nothing in the bytes of the worker's report depends on the mark or on its place."""
+
+from __future__ import annotations
+
+import ast
+import io
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+import pytest
+import torch
+
+import fog_learning
+import foglearn
+from fog_agent.worker import hosting
+from fog_agent.worker.core import WorkerCore
+from fog_agent.worker.effects import Withhold
+from fog_agent.worker.frames import State, WorkerSetup
+from fog_common.bus.base import BrokerConfig
+from fog_common.disclosure import SEE_CHECK, WITHHELD, problem_of
+from fog_common.errors import ConfigError, OpError
+from fog_common.privacy.budget import PrivacyBudget
+from fog_common.wire.messages import DesiredJob, Placement
+from fog_learning.core.job_reader import job_from
+from fog_learning.data import DataError
+from fog_learning.training.backends.learner import LearnerBackend
+from fog_learning.training.backends.torch import TorchBackend
+
+JOB = {
+    "name": "ward",
+    "method": {"name": "fedavg"},
+    "model": {"name": "mlp", "hidden": [], "input_shape": [2], "classes": 2},
+    "data": {"name": "ward", "local": True, "scale": "none"},
+    "train": {"rounds": 1},
+    "evaluation": {"where": "none"},
+    "privacy": {"dp": {"epsilon": 1}},
+}
+BUDGETS = {"ward": PrivacyBudget(8)}
+ROWS = 40
+
+
+@dataclass(frozen=True)
+class Mark:
+    word: str
+    number: int
+    row: int
+
+
+MARKS = (Mark("kestrel", 7351, 17), Mark("goldfinch", 6246, 23))
+Files = Callable[[Mark], dict[str, str | bytes]]
+
+
+def table(line: str, header: str = "a,b,label", usual: str = "{n}.5,{n},{label}", name: str = "rows.csv") -> Files:
+    """A table with this line in the place of the marked row."""
+
+    def files(mark: Mark) -> dict[str, str | bytes]:
+        rows = [(line if n == mark.row else usual).format(n=n + 20, label=n % 2, word=mark.word, number=mark.number) for n in range(ROWS)]
+        return {name: "".join(f"{row}\n" for row in [*filter(None, [header]), *rows])}
+
+    return files
+
+
+def arrays(change: Callable[[Mark, dict[str, Any]], None]) -> Files:
+    def files(mark: Mark) -> dict[str, str | bytes]:
+        content, buffer = {"x": np.ones((ROWS, 2)), "y": np.arange(ROWS) % 2}, io.BytesIO()
+        change(mark, content)
+        np.savez(buffer, **content)
+        return {"rows.npz": buffer.getvalue()}
+
+    return files
+
+
+def report_of(spec: dict[str, Any], problems: list[str], budgets: dict[str, PrivacyBudget] = BUDGETS) -> tuple[bytes, str]:
+    """(the report of a worker that has found these problems, as it travels; what the worker keeps on the node)."""
+    core = WorkerCore(WorkerSetup("pi-1", "home", "edge", "main", BrokerConfig(), "", "ward", 1, privacy_budgets=budgets), 0.0)
+    core.on_assign(0.0, DesiredJob("ward", spec, Placement("ward", 1, "", ())))
+    core.on_refused(0.0, tuple(problems))
+    core.on_timer(10.0)
+    effects = core.take()
+    (report,) = (effect.state for effect in effects if isinstance(effect, State))
+    return msgspec.msgpack.encode(report), "; ".join(effect.text for effect in effects if isinstance(effect, Withhold))
+
+
+def preflight(folder: Path, files: dict[str, str | bytes], spec: dict[str, Any]) -> list[str]:
+    for name, content in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(content.encode() if isinstance(content, str) else content)
+    job = job_from(spec)
+    return hosting.preflight(job, TorchBackend(job, {"trainer-0": 0}, 1, {"ward": str(folder)}, env={}, allow_models=[__name__]))
+
+
+class Quoting(torch.nn.Linear):
+    def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
+        super().__init__(2, classes)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        if x.any():
+            raise ValueError(f"too large: {x.max():g}")
+        return super().forward(x)
+
+
+def with_data(**keys: Any) -> dict[str, Any]:
+    return {"data": JOB["data"] | keys}
+
+
+NAMED = {"privacy": {"dp": {"epsilon": 1, "classes": ["walk", "run"]}}}
+CASES: dict[str, tuple[Files, dict[str, Any], str]] = {
+    "word among numbers": (table("1,{word},0"), {}, "in column b, a value is not a number"),
+    "word among booleans": (table("1,{word},0", usual="{n},yes,{label}"), with_data(kinds={"b": "boolean"}), "in column b, a value is not true or"),
+    "word among times": (table("1,{word},0", usual="{n},2024-01-01 10:{n},{label}"), {}, "in column b, a value is not a time"),
+    "decimal mark": (table('1,"1,{number!s:.3}",0', usual="{n},{n},{label}"), {}, "in column b, the decimal mark is unclear"),
+    "huge number": (table("1,{number}e60,0"), {}, "in column b, a number is missing, infinite or too large"),
+    "missing value": (table("{number},,0"), {}, "in column b, a value is missing"),
+    "missing label": (table("{number},1,"), {}, "a label is empty"),
+    "short row": (table("{word},0"), {}, "too few or too many fields"),
+    "open quote": (table('1,"{word},0'), {}, "a quote is opened"),
+    "NUL bytes": (table("1,{word}\0\0,0"), {}, "data set ward: "),
+    "largest label": (table("1,{number},0", "a,age,b"), with_data(label="age"), "a label in column age that is too large"),
+    "measured label": (table("1,2,{number}.5"), {}, "the labels are measurements"),
+    "unlisted class": (table("1,2,{word}", usual="{n},{n},walk"), NAMED, "a class that privacy.dp.classes does not list"),
+    "repeated id": (
+        lambda mark: {"rows.csv": f"a,b,id,label\n1,2,{mark.word},0\n3,4,{mark.word},1\n"},
+        with_data(id="id"),
+        "an id appears twice",
+    ),
+    "cut last line": (
+        lambda mark: {"rows.csv": "label,a,b\n" + f"0,1,{mark.number}\n" * ROWS + "1,1,7"},
+        {},
+        "in column b, the last line has no line end",
+    ),
+    "beyond the dtype": (table("1,{number}e30,0"), with_data(scale={"shift": [0], "divide": [1e-20]}), "column b is beyond float32"),
+    "words without a header": (lambda mark: {"rows.csv": f"{mark.word},ill,y\n" + "anna,well,n\n" * ROWS}, {}, "the header may be a row"),
+    "a row made the header": (
+        lambda mark: {"rows.csv": f"a,b,label\n{mark.number},{mark.number}.5,1\n" + "2,3.5,0\n" * ROWS},
+        with_data(label="1", format={"skip_rows": 1, "header": True}),
+        "the header may be a row",
+    ),
+    "a row as the header of named columns": (
+        lambda mark: {"rows.csv": f"{mark.word},ill,y\n" + "anna,well,n\n" * ROWS},
+        with_data(features=["a", "b"]),
+        "the table has no column a, b, which data.features names",
+    ),
+    "a file for each person": (lambda mark: {"anna.csv": "a,b,label\n1,2,0\n", f"{mark.word}.csv": "a,label\n1,0\n"}, {}, "different columns"),
+    "JSON lines": (table("{word}", "", '{{"a": {n}, "b": 1, "label": {label}}}', "rows.jsonl"), {}, "a line is not JSON"),
+    "not Parquet": (lambda mark: {f"{mark.word}.parquet": mark.word}, {}, "cannot be read as Parquet"),
+    "not a workbook": (lambda mark: {f"{mark.word}.xlsx": mark.word}, {}, "cannot be read as a workbook"),
+    "not npz": (lambda mark: {f"{mark.word}.npz": mark.word}, {}, "cannot be read as npz"),
+    "no known file": (lambda mark: {f"{mark.word}.pdf": "1"}, {}, "holds no idx or npz file"),
+    "array beyond float32": (arrays(lambda mark, each: each["x"].put(mark.row, mark.number * 1e60)), {}, "a number that is too large"),
+    "array of labels": (arrays(lambda mark, each: each["y"].put(mark.row, mark.number)), {}, "has a label that is too large"),
+    "broken images": (lambda mark: {f"ill/{mark.word}.png": "1", "well/anna.png": "2"}, {}, "data set ward: "),
+    "a module that quotes": (
+        lambda mark: {"rows.csv": "a,b,label\n" + f"1,{mark.number},0\n" * ROWS},
+        {"model": {"import": f"{__name__}:Quoting", "input_shape": [2], "classes": 2}, "privacy": {"dp": {"epsilon": 1, "unit": "node"}}},
+        "fails in a training step on 2 rows of this node: ValueError",
+    ),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_report_names_the_fault_and_does_not_depend_on_the_marked_row(tmp_path: Path, case: str) -> None:
+    files, sections, fault = CASES[case]
+    spec = JOB | sections
+    (sent, kept), (other, other_kept) = (report_of(spec, preflight(tmp_path / mark.word, files(mark), spec)) for mark in MARKS)
+    assert sent == other
+    assert b"kestrel" not in sent
+    assert fault.encode() in sent
+    assert SEE_CHECK.encode() in sent
+    assert kept != other_kept
+
+
+@pytest.mark.parametrize(
+    "case", [name for name in CASES if name not in ("a file for each person", "no known file", "broken images") and not name.startswith("not ")]
+)
+def test_an_unsealed_job_without_dp_quotes_no_value(tmp_path: Path, case: str) -> None:
+    files, sections, _ = CASES[case]
+    problems = preflight(tmp_path, files(MARKS[0]), JOB | sections)
+    sent = report_of(JOB | {"privacy": {}}, problems, budgets={})[0].replace(bytes(tmp_path), b"")
+    assert problems
+    assert b"kestrel" not in sent
+    assert b"735" not in sent
+
+
+def test_a_reader_that_declares_nothing_tells_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def new_reader(*_: object) -> None:
+        raise DataError("row 17 holds kestrel")
+
+    monkeypatch.setattr("fog_learning.data._READERS", (new_reader,))
+    sent, kept = report_of(JOB, preflight(tmp_path, {}, JOB))
+    assert f"data set ward: its files cannot be used as they are; {SEE_CHECK}".encode() in sent
+    assert b"kestrel" not in sent
+    assert kept == "row 17 holds kestrel"
+
+
+@pytest.mark.parametrize(
+    "error", [ConfigError("kestrel"), OpError(f"{DataError('kestrel', 'a fault')}"), KeyError("kestrel"), OSError(2, "", "kestrel")]
+)
+@pytest.mark.parametrize(("spec", "budgets"), [(JOB, {}), (JOB | {"privacy": {}}, BUDGETS)], ids=["dp", "budget"])
+def test_any_other_error_is_withheld(error: Exception, spec: dict[str, Any], budgets: dict[str, PrivacyBudget]) -> None:
+    sent, kept = report_of(spec, [problem_of(error), str(error)], budgets)
+    assert b"kestrel" not in sent
+    assert WITHHELD.encode() in sent
+    assert "kestrel" in kept
+
+
+REVIEWED = {
+    *("name", "dataset.name", "data.name", "self.names[at]", "column", "other.name", "beyond", "columns", "label"),  # of data sets and columns
+    *("kind", "other.kind", "shape", "targets", "width", "dtype"),  # the form of the columns
+    *("', '.join(missing)", "listed(lacking)", "listed(unknown)", "wanted", "columns.id", "how.time", "key", "encoding", "where"),  # from the job
+    *("job.data.missing", "spec.name", "spec.classes", "source", "needed"),
+    *("remedy", "role", "why", "what", "fault", "wrong.fault", "_OPEN_QUOTE", "most", "unit", "suffix", "suffix[1:]"),  # our own words
+    *("', '.join(LABEL_COLUMNS)", "', '.join(_BUILT_IN)", "'the label' if columns.id == label else 'in data.features'"),
+    *("error.name", "error.strerror or type(error).__name__", "listed((each.name for each in texts))", "title", "problem.public"),
+}
+
+
+def public_texts(tree: ast.AST) -> list[ast.expr]:
+    """The expressions that a module declares as public."""
+    places = {"public": 0, "Wrong": 2, **dict.fromkeys(("Problem", "DataError", "NoData", "Unclear", "Empty"), 1)}
+    found = []
+    for call in (node for node in ast.walk(tree) if isinstance(node, ast.Call)):
+        names = [getattr(node, "id", getattr(node, "attr", "")) for node in ast.walk(call.func)]
+        if (at := next((places[name] for name in names if name in places), None)) is not None:
+            found += [*call.args[at : at + 1], *(each.value for each in call.keywords if each.arg in ("public", "fault"))]
+    return found
+
+
+def test_every_public_text_of_the_readers_and_the_preflight_is_made_of_reviewed_parts() -> None:
+    """With the two tests above, this covers each error that they can raise. Add a part only if no row can change it."""
+    root = Path(fog_learning.__file__).parent
+    files = [
+        *(root / "data").rglob("*.py"),
+        *(root / "training/backends" / f"{name}.py" for name in ("preflight", "pretrained_rows", "captured_rows")),
+    ]
+    texts = [(file.name, text) for file in files for text in public_texts(ast.parse(file.read_text()))]
+    parts = {(name, ast.unparse(part.value)) for name, text in texts for part in ast.walk(text) if isinstance(part, ast.FormattedValue)}
+    assert len(texts) > 100
+    assert {(name, part) for name, part in parts if part not in REVIEWED} == set()
+
+
+@pytest.mark.parametrize(
+    ("sections", "sentence"),
+    [
+        (with_data(name="gone"), "data set gone not found"),
+        (with_data(label="age"), "the table has no column age, which data.label names"),
+        ({"model": JOB["model"] | {"input_shape": [5]}}, "has examples of shape (2,) (columns a, b;"),
+        ({"model": {"import": "json:Net", "input_shape": [2], "classes": 2}}, "add it to allow_models"),
+        ({"model": JOB["model"] | {"weights": "base"}}, "model.weights base not found"),
+    ],
+)
+def test_ordinary_mistakes_are_reported_as_sentences(tmp_path: Path, sections: dict[str, Any], sentence: str) -> None:
+    assert sentence.encode() in report_of(JOB, preflight(tmp_path, table("1,2,0")(MARKS[0]), JOB | sections))[0]
+
+
+LEARNER = """
+import os
+import numpy as np
+import foglearn
+
+class Quoting(foglearn.Learner):
+    def __init__(self, context, how, since):
+        self.cell, self.how, self.since = (context.data("ward") / "cell").read_text(), how, since
+
+    def initial_weights(self):
+        return {"w": np.zeros(2, np.float32)}
+
+    def num_examples(self):
+        return 10
+
+    def train(self, weights, round):
+        if round.number < self.since:
+            return weights, {}
+        if self.how == "raises":
+            raise ValueError(self.cell)
+        if self.how == "refuses":
+            raise foglearn.Refused(self.cell)
+        print(self.cell)
+        os._exit(3)
+"""
+
+
+def learner_spec(folder: Path, how: str, since: int = 0) -> dict[str, Any]:
+    (folder / "quoting.py").write_text(LEARNER)
+    (folder / "ward").mkdir()
+    (folder / "ward" / "cell").write_text("kestrel")
+    section = {"import": "quoting:Quoting", "project": str(folder), "arguments": {"how": how, "since": since}}
+    dp = {"dp": {"epsilon": 1, "unit": "node"}}
+    return {"name": "ward", "method": JOB["method"], "learner": section, "train": {"rounds": 2}, "evaluation": JOB["evaluation"], "privacy": dp}
+
+
+@pytest.mark.parametrize(
+    ("how", "sentence"), [("raises", "train raised ValueError (quoting.py:20: raise"), ("refuses", "train: Refused"), ("exits", "exited with code 3")]
+)
+def test_what_a_learner_raises_or_prints_stays_on_the_node(tmp_path: Path, how: str, sentence: str) -> None:
+    spec = learner_spec(tmp_path, how)
+    problems = LearnerBackend(job_from(spec), {"trainer-0": 0}, 1, {"ward": str(tmp_path / "ward")}, project=tmp_path).preflight()
+    for sent, kept in (report_of(spec, problems), report_of(spec | {"privacy": {}}, problems, budgets={})):
+        assert sentence.encode() in sent
+        assert b"kestrel" not in sent
+        assert "kestrel" in kept
+
+
+def test_an_error_in_a_later_round_reaches_no_message(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from fog_sim.world import Simulation
+
+    heard, tap = list[bytes](), Simulation._message
+    monkeypatch.setattr(Simulation, "_message", lambda self, topic, payload: (heard.append(bytes(payload)), tap(self, topic, payload)))
+    monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
+    with pytest.raises(foglearn.FogError, match=r"train raised ValueError \(quoting.py:20: .*fog-agent check"):
+        foglearn.simulate(learner_spec(tmp_path, "raises", since=2), nodes=1)
+    assert any(b"ValueError" in payload for payload in heard)
+    assert not any(b"kestrel" in payload for payload in heard)
+
+
+def test_without_dp_the_simulator_quotes_the_cell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    preflight(tmp_path / "ward", table("1,{word},0")(MARKS[0]), JOB)
+    monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
+    with pytest.raises(ConfigError, match="line 19, column b: 'kestrel' is not a number"):
+        foglearn.simulate(JOB | {"privacy": {}}, nodes=1)
