@@ -21,9 +21,9 @@ from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.job.privacy import SMALLEST_GROUP
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.secure.messages import Attempt, KeyOffer, MaskRequest, RevealedShares, ShareRequest, threshold
+from fog_learning.protocols.secure.messages import Attempt, Declined, KeyOffer, MaskRequest, RevealedShares, ShareRequest, threshold
 from fog_learning.protocols.secure.ops.encoding import metric_names
-from fog_learning.protocols.secure.ops.member import load, saved_update
+from fog_learning.protocols.secure.ops.member import LOST, load, saved_update
 from fog_sim.campaign.oracles import Verdict
 from fog_sim.campaign.vectors import TOLERANCE, VectorBook
 from fog_sim.standins.shares_ops import examples
@@ -162,11 +162,18 @@ class PrivacyBook(VectorBook):
 
 
 class FewEvaluate(PrivacyBook):
-    """Only three slots hold rows out, so the loss of one at any step must hide their metrics."""
+    """Only three slots hold rows out. In every third round one of them drops out in place of its masked update, which faults rarely achieve."""
+
+    _dropped_in = 0
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
         if op == "evaluate_local" and int(numbers["slot"]) >= SMALLEST_GROUP:
             return {}, {}
+        if op == "answer_head" and numbers["slot"] == 0 and isinstance(request := inputs["argument"][0], MaskRequest):
+            number = request.attempt[0]
+            if number % 3 == 0 and number > self._dropped_in:
+                self._dropped_in = number
+                return {"result": Declined(request.attempt, "lost", LOST)}, {}
         return super().run(op, task, inputs, numbers)
 
 
