@@ -32,7 +32,7 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
     """The number of steps between averages of the nodes' fronts. It must divide `round_steps`. With 1, training is equivalent to training the uncut
     model. Larger values send less, but let the fronts drift apart."""
     u_shaped: bool = False
-    """If `true`, the last `tail` blocks and the loss also run on the nodes, so that the labels never leave them."""
+    """If `true`, the last `tail` blocks and the loss also run on the nodes, so that the labels are not sent. The gradients can still reveal them."""
     tail: Count = 1
     """With `u_shaped`, the number of blocks at the end of the model that run on the nodes."""
     straggler_rate: Annotated[float, Meta(ge=0, lt=1)] = 0.0
