@@ -170,6 +170,8 @@ def test_other_kinds_of_jobs(fleet, name, tmp_path):
     with served(fleet, name, first, precision="int8" if name == "tree" else "float32") as urls:
         labelled_rows(urls, words=name == "tools", windows=name == "windows")
         promoted(fleet, name, first | changed, **keys)
+        if name == "private":
+            assert fleet.api.loops()[name].privacy.lineage.unprotected == ("private:1 (trained without DP)",)
 
 
 @slow
