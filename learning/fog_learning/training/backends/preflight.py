@@ -292,7 +292,8 @@ def _data_set(backend: TensorBackend, found: Findings, name: str, rows: FileRows
             raise
         hint = "this node needs it only to evaluate the model; set `evaluation: {where: federated}` to leave that to the nodes with data"
         if job.privacy.dp:
-            hint = "this node needs it only to evaluate the model; give it rows that need no protection, or set `evaluation: {where: none}`"
+            where = "federated" if job.privacy.per_row and job.loss == "cross_entropy" else "none"
+            hint = f"this node needs it only to evaluate the model; give it rows that need no protection, or set `evaluation: {{where: {where}}}`"
         raise DataError(framed("", problem_of(error), f"; {hint}")) from None
     if job.privacy.dp and (telling := _telling(job, dataset)):
         return [public(telling)]
