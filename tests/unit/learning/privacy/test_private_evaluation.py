@@ -270,6 +270,7 @@ def test_replacing_a_row_of_files_sorted_by_class_replaces_at_most_one_held_out_
 
     before, after = held_out(range(200), [0] * 100 + [1] * 100), held_out(range(1, 201), [0] * 99 + [1] * 101)
     assert len(before) == len(after) == 40
+    assert min(before) < 100 <= max(before)
     assert len(before - after) <= 1
 
 
