@@ -27,7 +27,7 @@ from typing import Any, Final, TypeVar
 
 import numpy as np
 
-from fog_common.disclosure import Problem, as_problem, framed, named_problem_of, problem_of, public
+from fog_common.disclosure import Problem, as_problem, framed, named_problem_of, problem_of, public, without_values
 from fog_common.errors import FogError
 from fog_common.program.board import unused_gpu
 from fog_common.program.tether import die_with_parent, go_first
@@ -274,7 +274,8 @@ def _count(call: str, value: Any, least: int = 1) -> int:
     with contextlib.suppress(TypeError):
         if least <= (count := operator.index(value)) <= MOST_EXAMPLES:
             return count
-    raise Mistake(f"{call} returned {repr(value)[:40]} as the number of examples; expected a whole number from {least} to {MOST_EXAMPLES}")
+    rest = f"as the number of examples; expected a whole number from {least} to {MOST_EXAMPLES}"
+    raise Mistake(Problem(f"{call} returned {repr(value)[:40]} {rest}", f"{call} returned a {type(value).__name__} {rest}"))
 
 
 def _fraction(value: object) -> float:
@@ -287,7 +288,8 @@ def _numbers(call: str, metrics: object) -> dict[str, float]:
     try:
         return as_numbers(metrics, training=call == "train")
     except ValueError as error:
-        raise Mistake(f"{call} returned {error}") from None
+        text = f"{call} returned {error}"
+        raise Mistake(Problem(text, f"{call} returned metrics that are not finite numbers by name", without_values(text))) from None
 
 
 def as_arrays(call: str, value: object, what: str = "weights") -> Arrays:
@@ -321,7 +323,8 @@ def _report(error: BaseException, code: Code) -> Problem:
     if isinstance(error, ModuleNotFoundError) and error.name:
         return public(f"Python package {error.name} is not installed{place}; install it for {sys.executable}")
     if isinstance(error, SystemExit):
-        return Problem(f"{code.doing} called exit({error.code!r}){place}", f"{code.doing} called exit{place}")
+        text = f"{code.doing} called exit({error.code!r}){place}"
+        return public(text) if isinstance(error.code, int) and 0 <= error.code < 256 else Problem(text, f"{code.doing} called exit{place}")
     if isinstance(error, FogError):
         problem = Problem(str(error), type(error).__name__) if own[-1:] == trace.stack[-1:] else problem_of(error)  # a user's text may quote anything
         return framed(f"{code.doing}: ", _one_line(problem), place)

@@ -173,9 +173,11 @@ def test_a_report_names_the_fault_and_does_not_depend_on_the_marked_row(tmp_path
     assert kept != other_kept
 
 
-@pytest.mark.parametrize(
-    "case", [name for name in CASES if name not in ("a file for each person", "no known file", "broken images") and not name.startswith("not ")]
-)
+NO_VALUE = ("a file for each person", "not Parquet", "not a workbook", "not npz", "no known file", "broken images", "array of labels")
+"""Their mark is the name of a file, or the number of classes, both of which a job without DP may report."""
+
+
+@pytest.mark.parametrize("case", [name for name in CASES if name not in NO_VALUE])
 def test_an_unsealed_job_without_dp_quotes_no_value(tmp_path: Path, case: str) -> None:
     files, sections, _ = CASES[case]
     problems = preflight(tmp_path, files(MARKS[0]), JOB | sections)
@@ -211,7 +213,7 @@ REVIEWED = {
     *("name", "dataset.name", "data.name", "self.names[at]", "column", "other.name", "beyond", "columns", "label"),  # of data sets and columns
     *("kind", "other.kind", "shape", "targets", "width", "dtype"),  # the form of the columns
     *("', '.join(missing)", "listed(lacking)", "listed(unknown)", "wanted", "columns.id", "how.time", "key", "encoding", "where"),  # from the job
-    *("job.data.missing", "spec.name", "spec.classes", "source", "needed"),
+    *("job.data.missing", "spec.name", "spec.classes", "outputs", "source", "needed"),
     *("remedy", "role", "why", "what", "fault", "wrong.fault", "_OPEN_QUOTE", "most", "unit", "suffix", "suffix[1:]"),  # our own words
     *("', '.join(LABEL_COLUMNS)", "', '.join(_BUILT_IN)", "'the label' if columns.id == label else 'in data.features'"),
     *("error.name", "error.strerror or type(error).__name__", "listed((each.name for each in texts))", "title", "problem.public"),

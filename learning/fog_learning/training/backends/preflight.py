@@ -314,15 +314,7 @@ def _data_set(backend: TensorBackend, found: Findings, name: str, rows: FileRows
             public(f"data set {dataset.name} has {targets} numbers to learn per row, the model gives {spec.classes}; set model.classes: {targets}")
         )
     if not job.regression and top >= spec.classes:
-        remedy = "; ".join((f"set model.classes: {top + 1} or more", *likely_mistakes(dataset)))
-        where = f" in column {job.data.label}" if job.data.label and dataset.features else ""
-        problems.append(
-            Problem(
-                f"data set {dataset.name} has labels up to {top}, the model has {spec.classes} outputs; {remedy}",
-                f"data set {dataset.name} has a label{where} that is too large for the model's {spec.classes} outputs; "
-                "check data.label, or raise model.classes",
-            )
-        )
+        problems.append(_too_few_outputs(job, dataset, top, spec.classes))
     if (rates or job.evaluation.by == "data_node") and not len(dataset.test_y):
         problems.append(public(f"data set {dataset.name} has no test part on this node, which evaluates; set evaluation.where: federated"))
     if isinstance(job.data.scale, GivenScale) and {len(job.data.scale.shift), len(job.data.scale.divide)} - {1, dataset.input_shape[0]}:
@@ -343,6 +335,17 @@ def _data_set(backend: TensorBackend, found: Findings, name: str, rows: FileRows
         found.classes = replace(found.classes, labels=len(dataset.class_names) or spec.classes, notes=())
         found.examples = found.examples and replace(found.examples, moments=None, counts={})
     return problems
+
+
+def _too_few_outputs(job: JobFile, dataset: Dataset, max_label: int, outputs: int) -> Problem:
+    """The agent announces the number of a data set's own classes in any case. The maximum of a column that the job chooses is a value."""
+    text = f"data set {dataset.name} has labels up to {max_label}, the model has {outputs} outputs; set model.classes: {max_label + 1} or more"
+    where = f" in column {job.data.label}" if job.data.label and dataset.features else ""
+    return Problem(
+        "; ".join((text, *likely_mistakes(dataset))),
+        f"data set {dataset.name} has a label{where} that is too large for the model's {outputs} outputs; check data.label, or raise model.classes",
+        None if job.data.label else text,
+    )
 
 
 def _telling(job: JobFile, dataset: Dataset) -> str:
