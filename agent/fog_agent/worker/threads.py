@@ -505,8 +505,12 @@ class Worker:
                         host, prepared.job, self._guard or prepared.backend, compute, self._files, self._store.log, on_begun=self._on_begun
                     )
         except OpError as error:
-            log.exception("op failed op=%s task=%s", compute.op, compute.task)
-            return OpFailed(compute, problem_of(error))
+            problem = problem_of(error)
+            if isinstance(error.__cause__, FogError):  # it may quote a cell, and a log travels unsealed
+                log.error("op failed op=%s task=%s: %s", compute.op, compute.task, problem.unsealed)
+            else:
+                log.exception("op failed op=%s task=%s", compute.op, compute.task)
+            return OpFailed(compute, problem)
         busy, duty = clock() - began, self._setup.duty
         if not self._setup.shares_machine:  # a night's pause says nothing of the node's speed
             busy = max(0.0, busy - (self._pacer.rested_s - rested_s))

@@ -318,7 +318,8 @@ def _report(error: BaseException, code: Code) -> Problem:
     trace, folder = traceback.TracebackException.from_exception(error), code.folder
     own = [frame for frame in trace.stack if folder and is_own_file(frame.filename, folder)]
     del trace.stack[: trace.stack.index(own[0]) if own else 0]
-    sys.stderr.writelines(trace.format())
+    ours = isinstance(error, FogError) and own[-1:] != trace.stack[-1:]
+    sys.stderr.writelines([*trace.stack.format(), f"{problem_of(error).unsealed}\n"] if ours else trace.format())  # a log travels unsealed
     place = f" ({Path(own[-1].filename).name}:{own[-1].lineno}: {(own[-1].line or '')[:120]})" if own else ""
     if isinstance(error, ModuleNotFoundError) and error.name:
         return public(f"Python package {error.name} is not installed{place}; install it for {sys.executable}")
@@ -326,7 +327,7 @@ def _report(error: BaseException, code: Code) -> Problem:
         text = f"{code.doing} called exit({error.code!r}){place}"
         return public(text) if isinstance(error.code, int) and 0 <= error.code < 256 else Problem(text, f"{code.doing} called exit{place}")
     if isinstance(error, FogError):
-        problem = Problem(str(error), type(error).__name__) if own[-1:] == trace.stack[-1:] else problem_of(error)  # a user's text may quote anything
+        problem = problem_of(error) if ours else Problem(str(error), type(error).__name__)  # a user's text may quote anything
         return framed(f"{code.doing}: ", _one_line(problem), place)
     wrong_arguments = isinstance(error, TypeError) and trace.stack[-1].name == build_learner.__name__
     about_code = wrong_arguments or (isinstance(error, SyntaxError) and is_own_file(error.filename or "", folder))

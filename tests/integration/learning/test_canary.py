@@ -93,6 +93,24 @@ def preflight(folder: Path, files: dict[str, str | bytes], spec: dict[str, Any])
     return hosting.preflight(job, TorchBackend(job, {"trainer-0": 0}, 1, {"ward": str(folder)}, env={}, allow_models=[__name__]))
 
 
+@pytest.mark.parametrize(("label", "classes"), [("y", [0, 1]), ("grade", [0, 1]), ("species", ["ash", "elm"])])
+def test_a_header_of_wavelengths_is_no_row_if_it_names_the_label(tmp_path: Path, label: str, classes: list[Any]) -> None:
+    rows = f"400,410,{label}\n" + "".join(f"0.{n},1.{n},{classes[n % 2]}\n" for n in range(ROWS))
+    spec = JOB | with_data(**{} if label == "y" else {"label": label}) | {"privacy": {"dp": {"epsilon": 1, "classes": classes}}}
+    assert preflight(tmp_path, {"rows.csv": rows}, spec) == []
+
+
+def test_the_log_of_a_learner_lacks_the_cell_that_our_reader_quotes(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "rows.csv").write_text(str(table("1,{word},0")(MARKS[0])["rows.csv"]))
+    learner = {"import": "foglearn:SupervisedLearner", "arguments": {"model": JOB["model"], "data": JOB["data"]}}
+    job = job_from({"name": "ward", "method": JOB["method"], "learner": learner, "evaluation": JOB["evaluation"]})
+    (problem,) = LearnerBackend(job, {"trainer-0": 0}, 1, {"ward": str(tmp_path)}).preflight()
+    log = capfd.readouterr().err
+    assert "kestrel" in problem
+    assert "column b" in log
+    assert "kestrel" not in log
+
+
 class Quoting(torch.nn.Linear):
     def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
         super().__init__(2, classes)
@@ -137,6 +155,11 @@ CASES: dict[str, tuple[Files, dict[str, Any], str]] = {
     "a row made the header": (
         lambda mark: {"rows.csv": f"a,b,label\n{mark.number},{mark.number}.5,1\n" + "2,3.5,0\n" * ROWS},
         with_data(label="1", format={"skip_rows": 1, "header": True}),
+        "the header may be a row",
+    ),
+    "an id made the label's name": (
+        lambda mark: {"rows.csv": f"p0,{mark.number},1\n" + "".join(f"p{n},2.5,0\n" for n in range(1, ROWS))},
+        with_data(label="p0"),
         "the header may be a row",
     ),
     "a row as the header of named columns": (

@@ -50,13 +50,8 @@ class Layout:
     decimals: frozenset[str]
     """The decimal marks that the first rows prove."""
     notes: tuple[str, ...]
-
-    @property
-    def names_certain(self) -> bool:
-        """Whether the header cannot be a row of values, whatever the job says: it has a usual name of a label, or no value above numbers."""
-        if any(name.lower() in ("label", "class", "target") for name in self.names):
-            return True
-        return any(not is_missing(self.names[at]) for at in self.numbers) and not any(map(is_value, self.names))
+    names_certain: bool
+    """The header cannot be a row of values, whatever the job says."""
 
     def left_out(self, where: str, row: Row, left: Counter[str]) -> bool:
         """Whether a row is not one of values, in which case it is counted in `left`. DataError if it does not fit the table."""
@@ -170,7 +165,23 @@ def find_layout(where: str, first_rows: Sequence[Row], format: TableFormat, expe
     marked = frozenset(at for at in numbers if any("." in text or "," in text for text in columns[at]))
     commas = frozenset(at for at in marked if any("," in text for text in columns[at]))
     decimals = frozenset(shown_decimals(text for at in marked for text in columns[at]))
-    return Layout(tuple(names), tuple(header), max(width, len(names)), start, numbers, marked, commas, decimals, tuple(notes))
+    certain = _names_certain(names, columns, numbers, expected, at_top=not format.skip_rows)
+    return Layout(tuple(names), tuple(header), max(width, len(names)), start, numbers, marked, commas, decimals, tuple(notes), certain)
+
+
+def _names_certain(names: list[str], columns: list[list[str]], numbers: Collection[int], expected: Collection[str], at_top: bool) -> bool:
+    """Whether the names have no value above numbers, or name the label, as in `400,410,y`. at_top: the job has not chosen the header's line."""
+    if any(not is_missing(names[at]) for at in numbers) and not any(map(is_value, names)):
+        return True
+    for at, name in enumerate(names):
+        if name.lower() in ("label", "class", "target"):
+            return True
+        if (name in expected or name.lower() == "y") and not (is_number(name) or is_missing(name)):
+            words = set(columns[at])
+            above_classes = at_top and numbers and not is_value(name) and len(name) > 1 and name not in words and 2 * len(words) <= len(columns[at])
+            if at in numbers or above_classes:
+                return True
+    return False
 
 
 def _mostly(test: Callable[[str], bool], texts: list[str]) -> bool:
