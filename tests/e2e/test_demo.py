@@ -92,6 +92,17 @@ def test_the_demo_runs_among_files_named_like_its_modules_and_in_a_deep_folder(c
 
 
 @pytest.mark.slow
+def test_the_demo_shows_the_text_of_an_error_that_its_agents_withhold(commands: Commands, tmp_path: Path):
+    code = "import foglearn\ndef learner(context):\n    raise ValueError('too ' + 'wide')\n"
+    (tmp_path / "mine.py").write_text(code)
+    (tmp_path / "job.yaml").write_text("name: mine\nmethod: {name: fedavg}\nlearner: {import: 'mine:learner'}\nevaluation: {where: none}\n")
+    ended = commands.run(f"fogctl demo --agents 1 --job {tmp_path}/job.yaml")
+    assert ended.returncode == 2
+    assert "ValueError: too wide" in ended.stderr
+    assert "fog-agent check" not in ended.stderr.splitlines()[-1]
+
+
+@pytest.mark.slow
 def test_the_demo_names_a_process_that_ended(commands: Commands):
     demo = begun(commands)
     spawner = next(process for process in commands.alive() if "fog_agent.process.spawner" in process.cmdline())

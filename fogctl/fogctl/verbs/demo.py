@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from fog_common.errors import ConfigError
+from fog_common.disclosure import SEE_CHECK
+from fog_common.errors import ConfigError, FogError
 from fog_common.privacy.error_bar import metric_names
 from fog_common.program.extras import require_extra
 from fog_common.wire.api.jobs import JobStatus
@@ -168,7 +169,10 @@ def run_demo(
             page = stack.enter_context(_page(session, fleet, client.user, write)) if ui else None
             name = submit(client, with_local_weights(spec), note=out.note).job
             status = follow(client, name, out)
-            checked_end(status)
+            try:
+                checked_end(status)
+            except FogError as error:
+                raise _with_details(error, fleet) from None
         label = fleet.broker.name
         passed = {name: dict(tap.bytes) for name, tap in fleet.taps.items()}
         strays = sum(tap.strays for tap in fleet.taps.values())
@@ -182,6 +186,16 @@ def run_demo(
             data["ui_link"] = page.link
             lines += ["", f"web page: {page.link}"]
         yield fleet, data, lines
+
+
+def _with_details(error: FogError, fleet: LocalFleet) -> FogError:
+    """Put what the agents have withheld in place of the advice to ask them. They run on this machine, and their folders are about to go."""
+    from fog_agent.node.withheld_errors import recorded
+
+    details = dict.fromkeys(each.error for node in fleet.places() for each in recorded(fleet.folder / node))
+    if SEE_CHECK not in str(error) or not details:
+        return error
+    return type(error)(f"{str(error).replace(f'; {SEE_CHECK}', '')}; in full: {'; '.join(details)}")
 
 
 @contextlib.contextmanager

@@ -70,7 +70,7 @@ def class_names(where: object, words: Iterable[str]) -> tuple[tuple[str, ...], i
     if all(_number(name) is not None for name in names):
         measured = next(name for name in sorted(names) if not _WHOLE.fullmatch(name))
         raise Unclear(
-            f"{where}: labels such as {measured[:40]} are measurements, not classes; set `loss: mse` to learn numbers, or name classes by words",
+            f"{where}: labels such as {measured[:40]!r} are measurements, not classes; set `loss: mse` to learn numbers, or name classes by words",
             "the labels are measurements, not classes; set `loss: mse` to learn numbers, or name classes by words",
         )
     return tuple(sorted(names)), len(names)

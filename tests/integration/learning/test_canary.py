@@ -27,6 +27,8 @@ from fog_common.privacy.budget import PrivacyBudget
 from fog_common.wire.messages import DesiredJob, Placement
 from fog_learning.core.job_reader import job_from
 from fog_learning.data import DataError
+from fog_learning.data.base import Columns
+from fog_learning.data.tables import opened
 from fog_learning.training.backends.learner import LearnerBackend
 from fog_learning.training.backends.torch import TorchBackend
 
@@ -98,6 +100,19 @@ def test_a_header_of_wavelengths_is_no_row_if_it_names_the_label(tmp_path: Path,
     rows = f"400,410,{label}\n" + "".join(f"0.{n},1.{n},{classes[n % 2]}\n" for n in range(ROWS))
     spec = JOB | with_data(**{} if label == "y" else {"label": label}) | {"privacy": {"dp": {"epsilon": 1, "classes": classes}}}
     assert preflight(tmp_path, {"rows.csv": rows}, spec) == []
+
+
+@pytest.mark.parametrize(("header", "row"), [("fever,cough,sick", "yes,no,{}"), ("review,note,sick", "went well,none,{}")])
+def test_a_header_above_booleans_or_texts_is_no_row(tmp_path: Path, header: str, row: str) -> None:
+    (file := tmp_path / "rows.csv").write_text(f"{header}\n" + "".join(row.format(["ash", "elm"][n % 2]) + "\n" for n in range(ROWS)))
+    assert opened([file], Columns(label="sick", private=True)).names == tuple(header.split(","))
+
+
+@pytest.mark.parametrize("label", ["+4.25", ".4251", "-4.25"])
+def test_a_label_that_is_a_measurement_does_not_travel_unsealed(tmp_path: Path, label: str) -> None:
+    problems = preflight(tmp_path, table(f"1,2,{label}")(MARKS[0]), JOB | {"privacy": {}})
+    assert label in problems[0]
+    assert label.encode() not in report_of(JOB | {"privacy": {}}, problems, budgets={})[0]
 
 
 def test_the_log_of_a_learner_lacks_the_cell_that_our_reader_quotes(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:

@@ -165,21 +165,22 @@ def find_layout(where: str, first_rows: Sequence[Row], format: TableFormat, expe
     marked = frozenset(at for at in numbers if any("." in text or "," in text for text in columns[at]))
     commas = frozenset(at for at in marked if any("," in text for text in columns[at]))
     decimals = frozenset(shown_decimals(text for at in marked for text in columns[at]))
-    certain = _names_certain(names, columns, numbers, expected, at_top=not format.skip_rows)
+    certain = _names_certain(names, columns, expected, at_top=not format.skip_rows)
     return Layout(tuple(names), tuple(header), max(width, len(names)), start, numbers, marked, commas, decimals, tuple(notes), certain)
 
 
-def _names_certain(names: list[str], columns: list[list[str]], numbers: Collection[int], expected: Collection[str], at_top: bool) -> bool:
-    """Whether the names have no value above numbers, or name the label, as in `400,410,y`. at_top: the job has not chosen the header's line."""
-    if any(not is_missing(names[at]) for at in numbers) and not any(map(is_value, names)):
+def _names_certain(names: list[str], columns: list[list[str]], expected: Collection[str], at_top: bool) -> bool:
+    """Whether the names are words above values, or name the label, as in `400,410,y`. at_top: the job has not chosen the header's line."""
+    typed = [at for at, texts in enumerate(columns) if _mostly(is_value, texts[:20])]
+    if any(not is_missing(names[at]) for at in typed) and not any(map(is_value, names)):
         return True
     for at, name in enumerate(names):
         if name.lower() in ("label", "class", "target"):
             return True
         if (name in expected or name.lower() == "y") and not (is_number(name) or is_missing(name)):
             words = set(columns[at])
-            above_classes = at_top and numbers and not is_value(name) and len(name) > 1 and name not in words and 2 * len(words) <= len(columns[at])
-            if at in numbers or above_classes:
+            above_classes = at_top and not is_value(name) and len(name) > 1 and name not in words and 2 * len(words) <= len(columns[at])
+            if above_classes or _mostly(is_number, columns[at][:20]):
                 return True
     return False
 

@@ -38,7 +38,7 @@ def test_every_kind_of_number_reaches_torch_with_its_value(tmp_path: Path, dtype
         ({"x": np.where(np.arange(80).reshape(40, 2) == 7, np.nan, 0.0), "y": Y}, r"x\[3, 1\] is nan, not a finite number"),
         ({"x": np.ones((40, 2)), "y": np.ones((40, 3))}, r"array y has shape \(40, 3\), but not one 1 and otherwise 0 in each row"),
         ({"x": np.ones((40, 2)), "y": np.where(np.arange(40) == 5, np.nan, 1.0)}, "array y: the label of row 5 is missing"),
-        ({"x": np.ones((40, 2)), "y": Y / 3}, "labels such as 0.333.* are measurements"),
+        ({"x": np.ones((40, 2)), "y": Y / 3}, "labels such as .0.333.* are measurements"),
         ({"x": np.ones((40, 2)), "y": Y[:-1]}, r"x has shape \(40, 2\) and y \(39,\); they need the same number of rows"),
         ({"x": np.ones((40, 0)), "y": Y}, r"rows of shape \(0,\), which hold no features"),
         ({"images": np.ones((40, 2)), "labels": Y}, "needs the arrays x and y, or x_train and y_train; it has images, labels"),

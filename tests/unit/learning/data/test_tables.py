@@ -111,7 +111,7 @@ def test_an_empty_label_is_refused_with_its_line(tmp_path: Path, missing: str):
 
 def test_measured_labels_are_learned_as_numbers_or_refused(tmp_path: Path):
     text = "a,target\n" + "".join(f"{row},{row / 4}\n" for row in range(40))
-    with pytest.raises(DataError, match=r"labels such as 0\.25 are measurements, not classes; set `loss: mse`"):
+    with pytest.raises(DataError, match=r"labels such as '0\.25' are measurements, not classes; set `loss: mse`"):
         read(tmp_path, data=text)
     dataset = read(tmp_path, Columns(numbers=True), data=text)
     assert (dataset.train_y.dtype, dataset.classes, len(dataset.test_y)) == (np.float64, 1, 8)
