@@ -55,7 +55,7 @@ def noisy_gradients(
     """
     refuse_batch_norm(module)
     parameters, stream = [each for each in module.parameters() if each.requires_grad], SecretStream(bytes.fromhex(mechanism.key))
-    in_one_pass = separable and is_known_chain(module)
+    in_one_pass, unchecked = separable and is_known_chain(module), True
     for _ in range(mechanism.steps):
         seed_from_secret(stream.uniform(1).tobytes())  # with a public seed, one more row would shift the dropout and augmentation of the others
         batch = np.flatnonzero(stream.uniform(rows) < mechanism.rate)
@@ -63,6 +63,9 @@ def noisy_gradients(
         if totals is None:
             with isolated(module, loss) as end_row:
                 totals = _sum_row_by_row(parameters, losses, batch, mechanism.clip, end_row)
+                if unchecked and len(batch) > 1:
+                    _refuse_memory(losses, batch[:1], batch[1:2], end_row)
+                    unchecked = False
         for index, (total, parameter) in enumerate(zip(totals, parameters, strict=True)):
             noise = torch.from_numpy(stream.normal(total.numel())).reshape(total.shape).to(total.device)
             totals[index] = noise.mul_(mechanism.sigma * mechanism.clip).add_(total).div_(mechanism.rate * rows or 1.0).to(parameter.dtype)
@@ -78,7 +81,7 @@ def _sum_in_one_pass(module: nn.Module, parameters: list[Tensor], losses: RowLos
     return None
 
 
-def _sum_row_by_row(parameters: list[Tensor], losses: RowLosses, batch: Array, clip: float, end_row: Callable[[], None]) -> list[Tensor]:
+def _sum_row_by_row(parameters: list[Tensor], losses: RowLosses, batch: Array, clip: float, end_row: Callable[[], object]) -> list[Tensor]:
     totals = [_widened(torch.zeros_like(each)) for each in parameters]
     for row in batch[:, None]:
         gradients = _gradients(losses(row).sum(), parameters)
@@ -86,6 +89,26 @@ def _sum_row_by_row(parameters: list[Tensor], losses: RowLosses, batch: Array, c
         if (norm := _norm(gradients)).isfinite():  # a NaN in the result would give its row away
             torch._foreach_add_(totals, gradients, alpha=clip / max(clip, float(norm)))
     return totals
+
+
+def _refuse_memory(losses: RowLosses, first: Array, second: Array, end_row: Callable[[], str | None]) -> None:
+    """Raise ConfigError if the code relies on the attributes that are undone after each row. It would leak nothing, but train wrongly."""
+
+    def second_loss() -> Tensor:
+        seed_from_secret(b"")  # the same dropout each time; these losses are only compared
+        return losses(second).detach()
+
+    losses(first)
+    if end_row() is None:
+        return
+    losses(first)
+    after_first = second_loss()
+    changed = end_row()
+    if not torch.allclose(after_first, second_loss(), rtol=1e-4, equal_nan=True):
+        raise ConfigError(
+            f"privacy.dp: the loss of a row depends on what earlier rows have left in {changed}, such as a counter or a running mean, and that "
+            "would get no noise; set it before training, and keep it constant"
+        )
 
 
 def _gradients(loss: Tensor, parameters: list[Tensor]) -> list[Tensor]:

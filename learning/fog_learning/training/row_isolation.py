@@ -10,9 +10,10 @@ import sys
 import zlib
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
 from operator import is_
-from types import SimpleNamespace
+from types import CellType, FunctionType, MethodType, SimpleNamespace
 from typing import Any, Final, NoReturn
 from weakref import WeakKeyDictionary
 
@@ -30,8 +31,10 @@ _refused: Final[WeakKeyDictionary[nn.Module, str]] = WeakKeyDictionary()
 
 
 @contextmanager
-def isolated(module: nn.Module, loss: object = None) -> Iterator[Callable[[], None]]:
-    """Watch a module and its loss while they compute on private rows. The block calls the function that it gets after each row.
+def isolated(module: nn.Module, loss: object = None) -> Iterator[Callable[[], str | None]]:
+    """Watch a module and its loss while they compute on private rows.
+
+    The block calls the function that it gets after each row. That puts the attributes back, and returns the name of one that had changed.
 
     Raises:
         ConfigError: A weight, a buffer or another array of theirs has changed.
@@ -55,8 +58,10 @@ class _Snapshot:
     def __init__(self, module: nn.Module, loss: object) -> None:
         self._module = module
         self._seen: set[int] = set()
-        self._containers: list[tuple[Any, Any]] = []
-        """Each with a shallow copy."""
+        self._containers: list[tuple[str, Any, Any]] = []
+        """(name, container, a shallow copy of it)"""
+        self._cells: list[tuple[str, CellType, object]] = []
+        """(name, variable of a closure, its value)"""
         self._arrays: list[tuple[str, Any, int]] = []
         """(name, tensor or numpy array, checksum)"""
         self._stored: list[tuple[str, dict[str, Any], str, Tensor]] = []
@@ -64,14 +69,20 @@ class _Snapshot:
         self._visit(module, "")
         self._visit(loss, "loss")
 
-    def restore(self) -> None:
-        replaced = [name for name, holder, key, tensor in self._stored if not _is_same(holder.get(key), tensor)]
-        for container, content in self._containers:
+    def restore(self) -> str | None:
+        replaced = [name for name, holder, key, tensor in self._stored if key not in holder or not _is_same(holder[key], tensor)]
+        changed = None
+        for name, container, content in self._containers:
             if (container or content) and _differs(container, content):
+                changed = name or "the model"
                 container.clear()
                 (container.extend if isinstance(container, list | deque) else container.update)(content)
+        for name, cell, value in self._cells:
+            if cell.cell_contents is not value:
+                changed, cell.cell_contents = name, value
         if replaced:
             self._refuse(replaced[0])
+        return changed
 
     def check_arrays(self) -> None:
         for name, array, checksum in self._arrays:
@@ -96,25 +107,35 @@ class _Snapshot:
             self._visit_attributes(value, name)
         elif type(value) in (*_DICTS, *_COLLECTIONS, tuple):
             if not isinstance(value, tuple):
-                self._containers.append((value, value.copy()))
+                self._containers.append((name, value, value.copy()))
             for each in value.values() if isinstance(value, dict) else value:
                 self._visit(each, name)  # without its key, which may come from a row
-        elif isinstance(value, SimpleNamespace) or _is_of_own_class(value):
+        elif isinstance(value, MethodType):
+            self._visit(value.__self__, name)
+        elif isinstance(value, partial):
+            for each in (value.func, value.args, value.keywords):
+                self._visit(each, name)
+        elif isinstance(value, FunctionType) and _is_own_package(value.__module__):
+            for variable, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
+                with suppress(ValueError):  # the variable has no value yet
+                    self._cells.append((variable, cell, cell.cell_contents))
+                    self._visit(cell.cell_contents, variable)
+        elif isinstance(value, SimpleNamespace) or (_is_own_package(type(value).__module__) and isinstance(getattr(value, "__dict__", None), dict)):
             self._visit_attributes(value, name)
 
     def _visit_attributes(self, value: object, name: str) -> None:
         attributes = vars(value)
-        self._containers.append((attributes, attributes.copy()))
+        self._containers.append((name, attributes, attributes.copy()))
         registered = (value._parameters, value._buffers, value._modules) if isinstance(value, nn.Module) else ()
         for holder in (*registered, attributes):
             for key, each in holder.items():
                 self._visit(each, _joined(name, key))
 
 
-def _is_of_own_class(value: object) -> bool:
-    """Functions, classes, loggers and the inner objects of torch lead to everything else in the process, so they are left alone."""
-    package = str(type(value).__module__).partition(".")[0]
-    return package != "torch" and package not in sys.stdlib_module_names and isinstance(getattr(value, "__dict__", None), dict)
+def _is_own_package(module: str | None) -> bool:
+    """Classes, loggers and the inner objects of torch lead to everything else in the process, so they are left alone."""
+    package = str(module).partition(".")[0]
+    return package != "torch" and package not in sys.stdlib_module_names
 
 
 def _joined(name: str, key: str) -> str:
@@ -134,5 +155,6 @@ def _is_same(now: Tensor | None, before: Tensor) -> bool:
 def _checksum(array: Tensor | np.ndarray[Any, Any]) -> int:
     """A copy would double the memory of a large frozen base, and a tensor's version counter misses writes through `.data`."""
     if isinstance(array, Tensor):
-        return zlib.crc32(array.detach().to_dense().cpu().flatten().contiguous().view(torch.uint8).numpy().data) if array.numel() else 0
+        values = array.detach().to_dense().cpu().contiguous()
+        return zlib.crc32(values.as_strided((values.numel(),), (1,)).view(torch.uint8).numpy().data) if values.numel() else 0
     return zlib.crc32(array.tobytes())

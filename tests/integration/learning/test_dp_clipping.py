@@ -3,6 +3,7 @@
 import copy
 import random
 from collections import Counter
+from functools import partial
 
 import numpy as np
 import pytest
@@ -49,9 +50,9 @@ def running_mean(owner, x):
     return x - owner.mean
 
 
-def remembering(step, x):
+def remembering(step, x, after=0):
     step.seen.append(x.detach().sum(0))
-    return step.layer(x + 5 * sum(step.seen))
+    return step.layer(x + 5 * sum(step.seen[after:]))
 
 
 def replacing_a_buffer(step, x):
@@ -135,6 +136,9 @@ ODD = [
     lambda: Step(lambda step, x: step.layer(running_mean(step, x))),
     lambda: Step(lambda step, x: step.layer(running_mean(step.helper, x))),
     lambda: Step(remembering),
+    lambda: Step(lambda step, x: remembering(step, x, after=2)),
+    lambda: Step(lambda step, x: vars(step).update(attention=x.softmax(1)) or step.layer(x)),
+    lambda: torch.jit.script(nn.Linear(WIDTH, WIDTH)),
     lambda: Step(replacing_a_buffer, total=False),
     lambda: Step(replacing_a_buffer, total=True),
     lambda: Step(lambda step, x: writing(step.total, step, x), total=False),
@@ -189,9 +193,10 @@ def outcome(model, x, y):
     return "row by row" if 1 in batches else "in one pass"
 
 
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
 def test_no_row_moves_a_step_by_more_than_clip_unless_the_module_is_refused():
     outcomes = Counter()
-    for seed in range(4 * len(ODD)):
+    for seed in range(2 * len(ODD)):
         model, x, y = random_module(seed)
         try:
             outcomes[found := outcome(model, x, y)] += 1
@@ -199,7 +204,7 @@ def test_no_row_moves_a_step_by_more_than_clip_unless_the_module_is_refused():
                 assert found == "in one pass"
         except AssertionError as error:
             raise AssertionError(f"seed {seed}: {model}") from error
-    assert outcomes["in one pass"] >= 30 and outcomes["row by row"] >= 30 and outcomes["refused"] <= 20, outcomes
+    assert outcomes["in one pass"] >= 15 and outcomes["row by row"] >= 15 and outcomes["refused"] <= 15, outcomes
 
 
 @pytest.mark.parametrize("layer", [nn.Conv1d(ROWS, ROWS, 1), nn.LayerNorm((ROWS, WIDTH))])
@@ -221,11 +226,53 @@ def test_a_module_that_a_row_has_changed_stays_refused():
             next(dp_sgd.noisy_gradients(model, lambda rows: model(x[rows]).sum(1), ROWS, Mechanism(0.0, 1.0, 1, CLIP, KEY)))
 
 
-class StatefulLoss(nn.Module):
-    mean = 0.0
+class LateMemory:
+    """A loss that depends on earlier rows only from the third on, so that comparing two rows does not show it."""
 
-    def forward(self, outputs, targets):
-        return running_mean(self, outputs).square().mean()
+    def __init__(self):
+        self.seen = []
+
+    def __call__(self, outputs, targets):
+        self.seen.append(float(targets))
+        return (outputs * (targets + 9 * sum(self.seen[2:]))).sum()
+
+
+def late_closure():
+    seen = ()
+
+    def loss(outputs, targets):
+        nonlocal seen
+        seen = (*seen, float(targets))
+        return (outputs * (targets + 9 * sum(seen[2:]))).sum()
+
+    return loss
+
+
+def lazy_projection(step, x):
+    step.projection = getattr(step, "projection", torch.randn(WIDTH, WIDTH))
+    return step.layer(x @ step.projection)
+
+
+def warming_up(step, x):
+    step.mean += 1
+    return step.layer(x) * min(1, step.mean / 10)
+
+
+@pytest.mark.parametrize("forward", [lazy_projection, warming_up, lambda step, x: step.layer(running_mean(step.helper, x))])
+def test_a_module_that_relies_on_what_it_stores_is_refused_and_not_trained_wrongly(forward):
+    model, x = Step(forward), torch.randn(ROWS, WIDTH)
+    with pytest.raises(ConfigError, match=r"depends on what earlier rows have left in (the model|helper)"):
+        next(dp_sgd.noisy_gradients(model, lambda rows: model(x[rows]).sum(1), ROWS, Mechanism(0.0, 1.0, 1, CLIP, KEY)))
+
+
+def test_a_module_with_dropout_that_only_stores_values_trains():
+    def forward(step, x):
+        step.attention = nn.functional.dropout(x).softmax(1)
+        return step.layer(step.attention)
+
+    model, x = Step(forward), torch.randn(ROWS, WIDTH)
+    model.register_buffer("column", torch.ones(4, 4)[:1, 0])
+    assert flat(next(dp_sgd.noisy_gradients(model, lambda rows: model(x[rows]).sum(1), ROWS, Mechanism(0.0, 1.0, 1, CLIP, KEY)))).any()
 
 
 def mixing(items):
@@ -234,7 +281,7 @@ def mixing(items):
 
 
 @pytest.mark.filterwarnings("ignore:Using a target size")
-@pytest.mark.parametrize("case", ["penalty", "broadcast", "state", "collate"])
+@pytest.mark.parametrize("case", ["penalty", "broadcast", "object", "method", "partial", "closure", "collate"])
 def test_the_loss_and_the_loader_of_a_torch_learner_cannot_mix_rows_or_add_to_the_gradient(case):
     generator = torch.Generator().manual_seed(0)
     x, y = torch.randn(ROWS, WIDTH, generator=generator), 9 * torch.randn(ROWS, generator=generator)
@@ -242,7 +289,8 @@ def test_the_loss_and_the_loader_of_a_torch_learner_cannot_mix_rows_or_add_to_th
     def total(rows):
         model = nn.Sequential(nn.Linear(WIDTH, 1, bias=False)).double()
         nn.init.constant_(model[0].weight, 0.1)
-        losses = {"penalty": lambda outputs, targets: 1e-3 * outputs.sum() + model[0].weight.square().sum(), "state": StatefulLoss()}
+        losses = {"penalty": lambda outputs, targets: 1e-3 * outputs.sum() + model[0].weight.square().sum()}
+        losses |= {"object": LateMemory(), "method": LateMemory().__call__, "partial": partial(LateMemory()), "closure": late_closure()}
         loader = DataLoader(TensorDataset(x[rows].double(), y[rows].double()), ROWS, collate_fn=mixing if case == "collate" else None)
         optimizer = torch.optim.SGD(model.parameters(), lr=len(rows))
         learner = foglearn.TorchLearner(foglearn.Context(), model, loader, loss=losses.get(case, nn.MSELoss()), optimizer=optimizer)

@@ -41,15 +41,15 @@ def flat(tensors):
 
 
 @pytest.mark.parametrize(
-    ("build", "passes"),
+    ("build", "batch"),
     [
-        (lambda: nn.Sequential(nn.Unflatten(1, (1, 4)), nn.Conv1d(1, 2, 3), nn.GroupNorm(1, 2), nn.Flatten(), nn.Linear(4, 4)), 1),
-        (lambda: Odd(lambda layer, x: layer(layer(x))), 12),
-        (lambda: Odd(lambda layer, x: layer(x) @ layer.weight), 12),
-        (lambda: Odd(lambda layer, x: layer(x + x.mean(0))), 12),
+        (lambda: nn.Sequential(nn.Unflatten(1, (1, 4)), nn.Conv1d(1, 2, 3), nn.GroupNorm(1, 2), nn.Flatten(), nn.Linear(4, 4)), 12),
+        (lambda: Odd(lambda layer, x: layer(layer(x))), 1),
+        (lambda: Odd(lambda layer, x: layer(x) @ layer.weight), 1),
+        (lambda: Odd(lambda layer, x: layer(x + x.mean(0))), 1),
     ],
 )
-def test_each_row_is_clipped_also_where_opacus_would_be_wrong(build, passes):
+def test_each_row_is_clipped_also_where_opacus_would_be_wrong(build, batch):
     torch.manual_seed(0)
     model, calls = build(), []
 
@@ -61,7 +61,7 @@ def test_each_row_is_clipped_also_where_opacus_would_be_wrong(build, passes):
         return [flat(each) for each in dp_sgd.noisy_gradients(model, losses, 12, Mechanism(0, 1, 2, 1.5, KEY), separable=True)]
 
     torch.testing.assert_close(steps(X), [clipped_mean(model, X, Y, 1.5)] * 2)
-    assert len(calls) == 2 * passes
+    assert max(map(len, calls)) == batch
     spoilt = torch.cat([X[:-1], X[-1:] * torch.nan])
     torch.testing.assert_close(steps(spoilt), [clipped_mean(model, spoilt, Y, 1.5)] * 2)
 

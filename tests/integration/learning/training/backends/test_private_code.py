@@ -75,9 +75,9 @@ class Remembering(torch.nn.Linear):
         self.scale = None
 
     def forward(self, x):
-        if self.scale is None and x.any():
+        if x.any():
             self.scale = x.max()
-        return super().forward(x.flatten(1) / (self.scale or 1.0))
+        return super().forward(x.flatten(1))
 
 
 def test_the_trial_of_the_built_in_loop_leaves_nothing_in_a_custom_module():
