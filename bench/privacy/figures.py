@@ -12,6 +12,7 @@ import sys
 import tempfile
 import time
 from contextlib import ExitStack
+from itertools import pairwise
 from pathlib import Path
 from statistics import median
 from typing import Any, Final
@@ -38,6 +39,7 @@ BARS: Final[dict[str, tuple[str, float, str]]] = {
     "masked_round_ratio": ("", 0.0, "live round without learning / a sealed one, 4 nodes x 1 M, wall"),
     "dp_row_accuracy": ("at least", 0.90, "MNIST, 10 nodes, epsilon 3 per row; the least of 3 seeds"),
     "dp_node_accuracy": ("at least", 0.87, "MNIST, 100 nodes, epsilon 8 per node"),
+    "dp_row_by_row_ratio": ("", 0.0, "CPU of a DP-SGD step row by row / in one pass; 256 MNIST rows, mlp with 64 units"),
     **private_accuracy.BARS,
 }
 PER_ROW: Final[dict[str, Any]] = {
@@ -57,7 +59,7 @@ PER_NODE: Final = PER_ROW | {
 
 
 def measure() -> dict[str, dict[str, Any]]:
-    return cpu() | sent_up() | live_round() | accuracy()
+    return cpu() | sent_up() | live_round() | row_by_row() | accuracy()
 
 
 def cpu() -> dict[str, dict[str, Any]]:
@@ -149,6 +151,31 @@ def live_round() -> dict[str, dict[str, Any]]:
             job.freeze()
     masked, sealed = map(median, walls.values())
     return {"masked_round_ratio": {"value": masked / sealed, "ours_ms": 1e3 * masked, "sealed_ms": 1e3 * sealed}}
+
+
+def row_by_row() -> dict[str, dict[str, Any]]:
+    import torch
+    from torch import nn
+
+    from fog_learning.privacy.noise import Mechanism
+    from fog_learning.training.dp_sgd import noisy_gradients
+
+    torch.set_num_threads(1)
+    x, y = torch.randn(256, 1, 28, 28), torch.randint(10, (256,))
+
+    def row_ms(module: nn.Module, separable: bool) -> float:
+        def losses(rows: Any) -> torch.Tensor:
+            return nn.functional.cross_entropy(module(x[rows]), y[rows], reduction="none")
+
+        steps = noisy_gradients(module, losses, len(x), Mechanism(1.0, 1.0, 1 + TURNS, 1.0, "00" * 32), separable=separable)
+        ends = [time.process_time() for _ in steps]
+        return 1e3 * median(end - start for start, end in pairwise(ends)) / len(x)
+
+    mlp = nn.Sequential(nn.Flatten(), nn.Linear(784, 64), nn.ReLU(), nn.Linear(64, 10))
+    blocks = (layer for channels in ((1, 16), (16, 32)) for layer in (nn.Conv2d(*channels, 3), nn.ReLU(), nn.MaxPool2d(2)))
+    cnn = nn.Sequential(*blocks, nn.Flatten(), nn.Linear(800, 10))
+    (mlp_rows, mlp_batch), (cnn_rows, cnn_batch) = ([row_ms(module, separable) for separable in (False, True)] for module in (mlp, cnn))
+    return {"dp_row_by_row_ratio": {"value": mlp_rows / mlp_batch, "row_ms": mlp_rows, "cnn": cnn_rows / cnn_batch, "cnn_row_ms": cnn_rows}}
 
 
 def accuracy() -> dict[str, dict[str, Any]]:

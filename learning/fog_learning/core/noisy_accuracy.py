@@ -1,7 +1,7 @@
 """The part of an evaluation under differential privacy (ADR 76), and the accuracy and error bar that follow from it. Pure.
 
-A node releases one noisy number: its right answers minus its wrong ones. A row moves that by 1, as it would the count of right answers, but
-the accuracy gets only half of the noise. The part holds two means over `examples`, so that it is pooled like any other in `evaluation_sums`.
+A node releases one noisy number: the count of its right answers, which moves by at most 1 if a held-out row is removed or replaced. The part holds two
+means over `examples`, so that it is pooled like any other in `evaluation_sums`.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ MAX_VARIANCE: Final = 1e18
 
 def noisy_part(correct: int, examples: int, sigma: float, noise: float) -> Numbers:
     """Return what may leave a node. noise: a secret draw from the standard normal distribution."""
-    lead = 2 * correct - examples + round(sigma * noise)  # whole numbers, so that the last bits of a float tell nothing
+    count = correct + round(sigma * noise)  # whole numbers, so that the last bits of a float tell nothing
     variance = sigma**2 + 1 / 12  # the rounding adds a little
-    return {"examples": float(examples), ACCURACY: (examples + lead) / (2 * examples), VARIANCE: variance / (4 * examples)}
+    return {"examples": float(examples), ACCURACY: count / examples, VARIANCE: variance / examples}
 
 
 def is_noisy(part: Numbers) -> bool:

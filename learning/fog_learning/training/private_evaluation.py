@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from contextlib import nullcontext
 
@@ -14,6 +15,7 @@ from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.batch_size import evaluation_batch
 from fog_learning.training.losses import count_hits
 from fog_learning.training.row_isolation import isolated
+from fog_learning.training.seeding import seed_from_secret
 
 
 def count_correct(backend: TensorBackend, rows: Examples, *weights: Mapping[str, Tensor] | None) -> Numbers:
@@ -25,6 +27,8 @@ def count_correct(backend: TensorBackend, rows: Examples, *weights: Mapping[str,
     size = 1 if custom else evaluation_batch(backend)
     backend.models.load(module, *weights)
     correct = 0
+    if custom:
+        seed_from_secret(os.urandom(32))  # with a public seed, one row would shift the random numbers of all later ones
     with torch.no_grad(), isolated(module) if custom else nullcontext(lambda: None) as reset:
         for first in range(0, len(rows), size):
             x, y = rows.take(slice(first, first + size))

@@ -5,6 +5,7 @@ The user's evaluation function has no such bound, so it is not called. This modu
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 import torch
@@ -13,6 +14,7 @@ from torch.nn import functional
 
 from fog_common.errors import ConfigError
 from fog_learning.training.row_isolation import isolated
+from fog_learning.training.seeding import seed_from_secret
 from fog_learning.training.torch_loop import Loss, forward, reads_each_row_once
 
 
@@ -28,6 +30,7 @@ def count_correct(model: nn.Module, loader: Any, loss: Loss | None) -> tuple[int
             "pass one, or set `evaluation: {where: none}`"
         )
     examples, correct = len(loader.dataset), 0
+    seed_from_secret(os.urandom(32))  # with a public seed, one row would shift the random transforms of all later ones
     with torch.no_grad(), isolated(model) as reset:
         for row in range(examples):
             outputs, target = forward(model, loader.collate_fn([loader.dataset[row]]))

@@ -35,7 +35,7 @@ def fleet(nodes: int = 6) -> Simulation:
 
 def error_bar(spec: dict, nodes: int, purpose: str = "final_evaluation"):
     sigma = planned_evaluations(job_from(spec))[purpose].sigma
-    return pytest.approx(Z_95 * (nodes * (sigma**2 + 1 / 12)) ** 0.5 / (2 * ROWS * nodes))
+    return pytest.approx(Z_95 * (nodes * (sigma**2 + 1 / 12)) ** 0.5 / (ROWS * nodes))
 
 
 @pytest.mark.parametrize(
@@ -109,4 +109,4 @@ def test_the_node_counts_the_right_answers_of_a_learner(tmp_path):
     run = foglearn.simulate(spec | {"method": {"name": "fedavg"}, "learner": {"project": str(tmp_path), "import": "private:learner"}}, 3)
     assert run.metrics.keys() == {"accuracy", ERROR_BAR}
     assert run.metrics["accuracy"] > 0.85
-    assert run.metrics[ERROR_BAR] < 0.02
+    assert run.metrics[ERROR_BAR] < 0.03

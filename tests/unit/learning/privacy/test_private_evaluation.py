@@ -192,14 +192,14 @@ def test_the_error_bar_covers_the_true_accuracy_in_95_percent_of_the_draws():
         draws.append(federated_numbers(parts))
     covered = sum(abs(each["accuracy"] - 0.8) <= each["accuracy_error_bar"] for each in draws) / len(draws)
     assert 0.92 <= covered <= 0.98
-    assert np.std([each["accuracy"] for each in draws]) == pytest.approx(node.entries[0].sigma * math.sqrt(3) / 600, rel=0.1)
+    assert np.std([each["accuracy"] for each in draws]) == pytest.approx(node.entries[0].sigma * math.sqrt(3) / 300, rel=0.1)
 
 
 @pytest.mark.parametrize("metrics", [UNSET, JobMetrics({}, learner=True)])
 def test_only_the_pooled_accuracy_is_clamped(metrics):
     above, below = noisy_part(10, 10, 4.0, 1.0), noisy_part(24, 30, 4.0, -1.0)
     assert federated_numbers({0: above}, metrics)["accuracy"] == 1.0
-    error_bar = 1.96 * math.sqrt(2 * (16 + 1 / 12)) / 80
+    error_bar = 1.96 * math.sqrt(2 * (16 + 1 / 12)) / 40
     assert federated_numbers({0: above, 1: below}, metrics) == pytest.approx({"accuracy": 34 / 40, "accuracy_error_bar": error_bar}, rel=1e-4)
 
 
@@ -240,6 +240,17 @@ def backend_on(x, y, model=None, names=()):
 @pytest.mark.parametrize("first", [-1e6, math.nan])
 def test_a_row_changes_only_its_own_answer_in_a_learner(first):
     assert count_correct(MixesRows(), loader_of([first] + [1.0] * 19, [1] * 20), None) == (20, 19)
+
+
+def test_random_transforms_of_held_out_rows_do_not_follow_from_the_public_seed():
+    loader, draws = loader_of([1.0], [1]), []
+    model = nn.Linear(1, 2)
+    model.register_forward_hook(lambda *_: record(float(torch.rand(1, dtype=torch.float64))))
+    record = draws.append
+    for _ in range(2):
+        torch.manual_seed(0)
+        count_correct(model, loader, None)
+    assert len(set(draws)) == 2
 
 
 def test_a_row_changes_only_its_own_answer_in_a_custom_module():
