@@ -104,7 +104,7 @@ def _stretch(weights: Weights, start: Mapping[str, Tensor], trained: Iterable[st
 
 
 def try_train(backend: TensorBackend, slot: int) -> None:
-    """One step, whose update must fit into a letter. With DP per row it is a private step that moves no weight, so the module keeps nothing of it."""
+    """One step, whose update must fit into a message. With DP per row it is a private step that moves no weight, so the module keeps nothing."""
     inputs: dict[str, Any] = {"weights": backend.models.weights_of(backend.models.module())}
     numbers = {"slot": slot, "first_step": 0, "steps": 1, CONSUME: 1}
     if backend.job.privacy.per_row:
