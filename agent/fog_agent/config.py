@@ -48,6 +48,8 @@ OPENINGS: Final = {
     **{f"policy.{key}": _LIST for key in ("operators", "jobs", "methods")},
     **{f"policy.{key}": _CIRCLE for key in ("rows_to", "rows_from", "activations_to", "datasets.*.rows_to", "datasets.*.rows_from")},
     **{f"policy.{key}": _NUMBER for key in ("day.bytes", "day.joules", "day.hours", "month.bytes", "max_kbit")},
+    "policy.secure_aggregation.max_row_share": _NUMBER,
+    "policy.logs": ("shows the logs of jobs without differential privacy", "Write `true` or `false`, or remove the key"),
     "identity": ("accepts jobs that are not sealed", "Name `ca`, `certificate` and `key`, or remove the key"),
 }
 """Keys that open access if they have no value; see fog_common.openings."""
