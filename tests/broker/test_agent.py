@@ -203,8 +203,10 @@ def test_it_comes_back_after_the_broker_did(tmp_path, broker, address, agent):
         nonce = coordinator.hear(Announce).nonce
         coordinator.want("pi-1", job("digits"))
         pid = coordinator.worker("digits", lambda state: state.phase == "ready").gauges["pid"]
+    os.kill(agent.pid, signal.SIGSTOP)  # or it may announce itself before the new coordinator listens
     broker.kill()
     with Broker.start("mosquitto", port=broker.port, log=tmp_path / "second.log"), Coordinator(address) as coordinator:
+        os.kill(agent.pid, signal.SIGCONT)
         assert coordinator.hear(Announce, patience_s=30).nonce == nonce
         assert coordinator.worker("digits", lambda state: state.phase == "ready").gauges["pid"] == pid
 
@@ -213,7 +215,7 @@ def test_it_starts_before_its_broker(tmp_path, broker, address):
     broker.kill()
     second = tmp_path / "second.log"
     with Agent(tmp_path / "a", address) as agent, Broker.start("mosquitto", port=broker.port, log=second), Coordinator(address) as coordinator:
-        coordinator.hear(Announce, patience_s=30)
+        coordinator.hear(Heartbeat, patience_s=30)  # its announcement may have come before the coordinator listened
         agent.terminate()
         assert agent.wait() == 0
 
