@@ -32,6 +32,7 @@ from fog_common.errors import FogError
 from fog_common.program.board import unused_gpu
 from fog_common.program.tether import die_with_parent, go_first
 from fog_learning.training import pipe
+from fog_learning.training.job_warnings import take_warnings
 from fog_learning.training.learner import Arrays, Context, Learner, Round
 from fog_learning.training.metrics import as_numbers
 from fog_learning.training.pipe import Message
@@ -335,6 +336,10 @@ def _report(error: BaseException, code: Code) -> Problem:
     return framed(f"{code.doing} raised ", _one_line(public(str(problem)) if about_code else problem), place)
 
 
+def _forms(problem: Problem) -> list[str]:
+    return [str(problem), problem.public, problem.unsealed]
+
+
 def _one_line(problem: Problem) -> Problem:
     return Problem(*(" ".join(form.split())[:LONGEST_TEXT] for form in (problem, problem.public, problem.unsealed)))
 
@@ -371,9 +376,10 @@ def main(open_code: Callable[[Mapping[str, Any]], Code], parent: int, socket_fd:
                 values, groups = {"seed_was_public": True}, {}
             except BaseException as error:
                 problem = _report(error, code)
-                values, groups = {"error": [str(problem), problem.public, problem.unsealed]}, {}
+                values, groups = {"error": _forms(problem)}, {}
             if os.getpid() != me:  # the user's code has forked
                 break
+            values["warnings"] = [*map(_forms, take_warnings())]
             pipe.send(sock, {**values, **_usage(), "folder": code.folder, "secret_seeds": code.secret_seeds}, groups)
             del groups
     os._exit(0)

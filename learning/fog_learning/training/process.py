@@ -111,6 +111,8 @@ class CodeProcess:
         self._child: _Child | None = None
         self.peak_bytes = 0
         """Memory of the process so far."""
+        self.warnings: list[Problem] = []
+        """Of the newest request."""
         self.secret_seeds = False
         """The code adds privacy noise of its own, so its random numbers do not follow from the job's seed."""
 
@@ -137,7 +139,7 @@ class CodeProcess:
             raise
         children.add_cpu(answer["cpu_s"] - child.cpu_s)
         child.cpu_s, self.peak_bytes = answer["cpu_s"], max(self.peak_bytes, answer["peak_bytes"])
-        self._folder = answer["folder"]
+        self._folder, self.warnings = answer["folder"], [Problem(*forms) for forms in answer["warnings"]]
         if "error" in answer:
             raise OpError(Problem(*answer["error"]))
         if not self.secret_seeds and (answer["secret_seeds"] or "seed_was_public" in answer):

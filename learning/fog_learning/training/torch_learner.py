@@ -49,8 +49,11 @@ class TorchLearner(Learner):
             begins with the state that they have now.
         statistics: Names or shell patterns of the buffers to share. None: the running statistics of normalisation layers.
         example_input: A batch of inputs for export. None: the inputs of the first training batch.
-        classes: For export: the names of the classes that the module scores, or their number.
+        classes: For export: the names of the classes that the module scores, or their number. For a module with several outputs, say
+            which has them: `{"fault": ["fine", "worn"]}`.
         features: For export: the names of the columns of its input.
+        image: For export: how a photo becomes its input, so that the served model takes a JPEG or PNG.
+        sound: For export: how a recording becomes its input, so that the served model takes a WAV file.
 
     Raises:
         ValueError: The module has nothing to train, or a pattern of `statistics` matches no buffer.
@@ -72,8 +75,10 @@ class TorchLearner(Learner):
         keep_state: bool = False,
         statistics: Collection[str] | None = None,
         example_input: Any = None,
-        classes: Sequence[str] | int | None = None,
+        classes: Sequence[str] | int | Mapping[str, Sequence[str] | int] | None = None,
         features: Sequence[str] | None = None,
+        image: Mapping[str, Any] | None = None,
+        sound: Mapping[str, Any] | None = None,
     ) -> None:
         super().__init__(context)
         self.model, self.optimizer, self.scheduler = model, optimizer, scheduler
@@ -83,7 +88,7 @@ class TorchLearner(Learner):
         self._train, self._evaluate, self.__loss = train, evaluate, loss
         self.__mechanism: Sequence[Any] | None = None
         self._keep_state, self._example_input = keep_state, example_input
-        for name, value in (("classes", classes), ("features", features)):
+        for name, value in (("classes", classes), ("features", features), ("image", image), ("sound", sound)):
             if value is not None:  # a subclass may have its own
                 setattr(self, name, value)
         # named_parameters and named_buffers give a tied tensor once, under its first name

@@ -36,6 +36,7 @@ TRIAL_STEPS: Final = 2
 """Of DP-SGD in the preflight."""
 STATE_COPIES: Final = 5
 """Of `round.state` that a worker may hold, so that rounds can be repeated."""
+MAX_WARNINGS: Final = 8
 ELSEWHERE: Final = "this node only evaluates; to leave that to nodes with data, set evaluation.where: federated, or evaluation.by: data_node"
 
 
@@ -77,6 +78,8 @@ class LearnerBackend:
         self._rows: dict[int, int] = {}
         self._data_sets: set[str] = set()
         self._problems: list[str] | None = None
+        self.warnings: list[str] = []
+        """What the user should know although the job goes on, each once."""
         self.examples: ExampleSet | None = None
         self.weights = self.layout = ""
         self.seconds: dict[str, float] = {}
@@ -202,7 +205,14 @@ class LearnerBackend:
         if self._process is None:
             facts: dict[str, Any] = {"seed": job.seed, "rounds": job.train.rounds, "device": job.nodes.device, "threads": job.resources.threads}
             self._process = LearnerProcess(self._section, **self._options, **facts, secret_seeds=bool(job.privacy.secret_seeds))
-        return self._process.call(name, groups, slots=max(1, self._roster_size), **values)
+        answer = self._process.call(name, groups, slots=max(1, self._roster_size), **values)
+        for warning in self._process.warnings:
+            self._warn(warning)
+        return answer
+
+    def _warn(self, text: str) -> None:
+        if text not in self.warnings and len(self.warnings) < MAX_WARNINGS:
+            self.warnings.append(text)
 
     def _describe(self, slot: int = 0, central: bool = False, count: bool = False) -> None:
         """Build an instance. The first one gives the first weights. count: also of a Flower client, which must train to tell its examples."""
