@@ -24,6 +24,7 @@ os.environ.pop("FOGLEARN_DATA", None)  # otherwise agents open these data sets a
 _CACHE = tempfile.TemporaryDirectory(prefix="foglearn-tests-")
 os.environ["XDG_CACHE_HOME"] = _CACHE.name  # otherwise experiments resume from the runs of the person who tests
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
+os.environ["FOGLEARN_TRY_EXPORT"] = "0"  # it would cost each job with a Learner seconds
 for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
     os.environ.setdefault(_name, "1")  # the tests run in parallel already, and idle threads of these libraries spin
 

@@ -1,0 +1,45 @@
+"""Which parts of a training batch are the inputs of a module. Also runs in the user's environment."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from typing import Any, Final
+
+from torch import Tensor, nn
+
+TARGET_KEYS: Final = ("label", "labels", "target", "targets", "start_positions", "end_positions", "next_sentence_label")
+"""Models of transformers, and detectors, take these only to compute a loss."""
+
+
+class Forward:
+    """The parameters of a module's `forward`."""
+
+    def __init__(self, module: nn.Module) -> None:
+        try:
+            parameters = list(inspect.signature(module.forward).parameters.values())
+        except ValueError:  # compiled code has no signature
+            parameters = list(inspect.signature(nn.Module.__call__).parameters.values())[1:]
+        self.positional = [each.name for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
+        self.keywords = [each.name for each in parameters if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)]
+        self.required = [each.name for each in parameters if each.default is each.empty and each.name in (*self.positional, *self.keywords)]
+        self.takes_any_position = any(each.kind == each.VAR_POSITIONAL for each in parameters)
+        self.takes_any_keyword = any(each.kind == each.VAR_KEYWORD for each in parameters)
+
+
+def batch_inputs(module: nn.Module, batch: Any) -> Any:
+    """Return a batch without its targets. Of a tuple, that is as many entries as `forward` requires."""
+    required = Forward(module).required
+    if isinstance(batch, Mapping):
+        return {key: value for key, value in batch.items() if key not in TARGET_KEYS or key in required}
+    if not isinstance(batch, tuple | list) or not batch:
+        return batch
+    first = batch[0]
+    if isinstance(first, Mapping):
+        return batch_inputs(module, first)
+    if isinstance(first, Tensor) and len(required) > 1:
+        return tuple(batch[: len(required)])
+    has_an_entry_per_row = len(batch) > 1 and all(isinstance(part, tuple | list) and len(part) == len(first) for part in batch)
+    if has_an_entry_per_row and len(required) == 1 and first and isinstance(first[0], Tensor):
+        return first[0][None]  # a detector's list of images, over which `forward` iterates as it does over a tensor
+    return first
