@@ -7,8 +7,8 @@ import os
 
 import torch
 
-from fog_common.program.board import unused_gpu
 from fog_learning.job.sections import JobFile
+from fog_learning.training.gpu import gpu_problem, uses_gpu
 
 log = logging.getLogger(__name__)
 
@@ -25,16 +25,15 @@ class Device:
     def place(self) -> torch.device:
         """The device, opened when it is first asked for."""
         if self._opened is None:
-            gpu = self._wanted != "cpu" and torch.cuda.is_available()
-            self._opened = torch.device("cuda" if gpu or self._wanted == "cuda" else "cpu")
+            self._opened = torch.device("cuda" if self._wanted == "cuda" or uses_gpu(torch, self._wanted) else "cpu")
             if self._opened.type == "cuda":
                 os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # without it cuBLAS may sum in another order each time
                 torch.use_deterministic_algorithms(True, warn_only=True)
-            elif self._wanted == "auto" and (warning := unused_gpu(torch.version.cuda is not None)):
+            elif (warning := gpu_problem(torch, self._wanted)) is not None:
                 log.warning("%s", warning)
         return self._opened
 
     @property
-    def missing(self) -> bool:
-        """The device is wanted and this node has none."""
-        return self._wanted == "cuda" and not torch.cuda.is_available()
+    def problem(self) -> str | None:
+        """Why a job that insists on a GPU cannot run on this node."""
+        return gpu_problem(torch, self._wanted) if self._wanted == "cuda" else None

@@ -180,9 +180,7 @@ def inspect(backend: TensorBackend, device: Device, slots: Iterable[int], evalua
 
 
 def _device(device: Device) -> list[str]:
-    if device.missing:
-        return ["nodes.device is cuda, but torch finds no CUDA device on this node; use auto or cpu"]
-    return []
+    return [] if device.problem is None else [public(device.problem)]
 
 
 def _model(backend: TensorBackend, found: Findings, alone: bool, idle: bool) -> list[str]:

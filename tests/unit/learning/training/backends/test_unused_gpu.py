@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from fog_common.program.board import unused_gpu
-from fog_learning.training import child
+from fog_learning.training import child, gpu
 from fog_learning.training.backends import device
 from support.backends import JOB
 from support.boards import tree
@@ -25,7 +25,7 @@ from support.boards import tree
     ],
 )
 def test_a_worker_and_a_learner_say_why(tmp_path: Path, monkeypatch, caplog, capsys, sign: str, wanted: str, cuda: str | None, words: str) -> None:
-    for module in (device, child):
+    for module in (gpu, child):
         monkeypatch.setattr(module, "unused_gpu", partial(unused_gpu, root=tree(tmp_path, **{sign: ""})))
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(torch.version, "cuda", cuda)
