@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping
 from math import isfinite
 from typing import Annotated, Final, Literal
 
@@ -21,6 +23,17 @@ MOST_COUNTED: Final = 128
 ClassCounts = Annotated[tuple[Whole, ...], Meta(max_length=MOST_COUNTED)]
 """Rows by label."""
 ColumnKind = Literal["number", "boolean", "time", "word"]
+MAX_LIBRARIES: Final = 100
+_LIBRARY_TEXT: Final = r"^[A-Za-z0-9][A-Za-z0-9_.+!-]{0,59}\Z"
+_LibraryText = Annotated[str, Meta(pattern=_LIBRARY_TEXT)]
+Libraries = Annotated[dict[_LibraryText, _LibraryText], Meta(max_length=MAX_LIBRARIES)]
+"""Name -> version."""
+
+
+def valid_libraries(versions: Mapping[str, str]) -> dict[str, str]:
+    """Return the first of these versions that `Libraries` can hold."""
+    valid = [(name, version) for name, version in versions.items() if re.match(_LIBRARY_TEXT, name) and re.match(_LIBRARY_TEXT, version)]
+    return dict(valid[:MAX_LIBRARIES])
 
 
 class Moments(Struct, frozen=True):
@@ -102,6 +115,8 @@ class ExampleSet(Struct, frozen=True):
     shared: SharedWeights | UnsetType = UNSET
     """Of a job with a Learner, whose `shape` is ()."""
     costs: LearnerCosts | UnsetType = UNSET
+    libraries: Libraries | UnsetType = UNSET
+    """The Python of the Learner's process, and the libraries that it has imported."""
     columns: Annotated[tuple[NodeColumn, ...], Meta(max_length=MANY)] | UnsetType = UNSET
     """One for each of `features`, unless all are plain numbers. `shape` and `moments` are those of the raw columns."""
     vocabulary: SealedParcel | UnsetType = UNSET

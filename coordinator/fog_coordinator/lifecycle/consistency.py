@@ -34,13 +34,13 @@ def unequal(job: Job, registry: Registry) -> str:
 
 def agree(job: Job, registry: Registry) -> None:
     """Fix the shared facts that are not fixed yet, for all workers and those that join late."""
+    if "learner" in job.spec:
+        agree_on_learner(job, registry)
+        return
     root = job.seat(job.root)
     if root is not None and (node := registry.get(root.node)) is not None:
         profile = node.profile
         job.versions = dict(list({"foglearn": profile.version, "python": profile.python, **profile.libraries}.items())[:FEW])
-    if "learner" in job.spec:
-        agree_on_learner(job, registry)
-        return
     for _, worker in _workers(job, registry):
         job.classes, job.weights = job.classes or worker.classes, job.weights or worker.weights
     job.layout = job.layout or _layout({name: worker.layout for name, worker in _workers(job, registry)}, root.node if root is not None else "")

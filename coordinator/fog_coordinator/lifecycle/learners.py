@@ -5,6 +5,7 @@ A worker that does not run the Learner has no layout, and reports none of this.
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Mapping
 from statistics import median_high, mode
 from typing import Final, NamedTuple, TypeVar
@@ -12,7 +13,7 @@ from typing import Final, NamedTuple, TypeVar
 from msgspec import UNSET
 
 from fog_common.wire.findings import BlockReport
-from fog_common.wire.inputs import Inputs, LearnerCosts, SharedWeights
+from fog_common.wire.inputs import MAX_LIBRARIES, Inputs, LearnerCosts, SharedWeights
 from fog_common.wire.messages import WorkerState
 from fog_common.wire.text import listed
 from fog_common.wire.types import LARGEST
@@ -28,6 +29,7 @@ COPIES: Final = 7
 """Of the shared arrays in a worker, for a role that does not say how many it holds."""
 SAME_ARRAYS: Final = "make initial_weights return the same names, shapes and dtypes on every node, whatever its data"
 SAME_BASE: Final = "give every node the same pretrained weights"
+MAX_VERSIONS_CHARS: Final = 128
 _T = TypeVar("_T")
 
 
@@ -83,12 +85,38 @@ def unequal_learners(job: Job, registry: Registry) -> str:
 
 
 def agree_on_learner(job: Job, registry: Registry) -> None:
-    """Fix the shared arrays and the base as most nodes report them, unless they are fixed already."""
+    """Fix the shared arrays and the base as most nodes report them, and record their versions, unless these are fixed already."""
+    job.versions = job.versions or _versions(job, registry)
     if job.inputs is None and (reports := _reports(job, registry)):
         usual = _usual(reports)
         job.inputs, job.layout, job.weights = Inputs((), shared=usual.shared), usual.shared.layout, usual.base
     elif not job.layout and (workers := _workers(job, registry)):  # a job that the coordinator has taken over
         job.layout, job.weights = mode((worker.layout, worker.weights) for worker in workers.values())
+
+
+def _versions(job: Job, registry: Registry) -> dict[str, str]:
+    """Return the versions on the nodes that train. Where they differ, all are listed, beginning with that of most nodes."""
+    counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    for name in dict.fromkeys(job.roster):
+        if (node := registry.get(name)) is None:
+            continue
+        examples = worker.examples if (worker := node.workers.get(job.id)) is not None else None
+        libraries = examples.libraries if examples is not None and examples.libraries is not UNSET else {}
+        counts["foglearn"][node.profile.version] += 1
+        for library, version in libraries.items():
+            if library != "foglearn":
+                counts[library][version] += 1
+    common_first = sorted(counts, key=lambda library: -counts[library].total())  # so one node cannot crowd out the libraries of the others
+    return {library: _listed_versions(counts[library]) for library in common_first[: 1 + MAX_LIBRARIES]}
+
+
+def _listed_versions(counts: Counter[str]) -> str:
+    text, *others = (version for version, _ in counts.most_common())
+    for version in others:
+        if len(longer := f"{text}, {version}") > MAX_VERSIONS_CHARS:
+            break
+        text = longer
+    return text
 
 
 def misfit_learner(job: Job, worker: WorkerState) -> str:

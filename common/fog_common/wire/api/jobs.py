@@ -390,7 +390,8 @@ class ModelCard(Struct, frozen=True, kw_only=True):
     """Name of the column or array that was learned, if the job file says it."""
     loss: str = "cross_entropy"
     versions: dict[str, str] = {}
-    """Name -> version of foglearn, Python and libraries on the node of the job's root."""
+    """Name -> version of foglearn, Python and libraries on the node of the job's root. With `learner`, those that the Learners had imported on the
+    nodes with data when the job began; where nodes differ, a list such as "2.8.0, 2.5.1", with the version of most nodes first."""
     owner: str | UnsetType = UNSET
     """Of a job whose nodes have models of their own: the node whose model this is; '' for the shared weights."""
     version1: Version1Data | UnsetType = UNSET

@@ -1,0 +1,81 @@
+"""Inside the process of a user's code: the versions of Python and of the libraries that it has imported.
+
+It reads the names of the installers' folders itself. importlib.metadata needs a second to match modules to packages, and on Python 3.10 misses most.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import platform
+import re
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from functools import cache, lru_cache
+from pathlib import Path
+from typing import Final, NamedTuple
+
+OURS: Final = ("fog_common", "fog_learning", "foglearn")
+_METADATA_FOLDER: Final = re.compile(r"([^-]+)-([^-]+)(-py[\d.]+)?\.(dist|egg)-info")
+
+
+class _Package(NamedTuple):
+    name: str
+    version: str
+    metadata: Path
+
+
+def imported_libraries() -> dict[str, str]:
+    """Return the versions by the names that pip knows: Python first, then the libraries of which most modules are loaded."""
+    return _versions(len(sys.modules))
+
+
+@lru_cache(maxsize=1)
+def _versions(module_count: int) -> dict[str, str]:
+    """module_count: only renews the cache."""
+    versions = {"python": platform.python_version()}
+    for module, _ in Counter(name.partition(".")[0] for name in list(sys.modules)).most_common():
+        is_library = module not in sys.stdlib_module_names and module not in OURS and not module.startswith("_")
+        if is_library and (package := _package_of(module)) is not None:
+            versions.setdefault(package.name, package.version)
+    return versions
+
+
+@cache
+def _package_of(module: str) -> _Package | None:
+    """Return the package that has installed a top-level module; None for the user's own code."""
+    try:
+        file = Path(object.__getattribute__(sys.modules[module], "__file__"))  # which does not load a lazy module
+    except (AttributeError, KeyError, TypeError):  # a namespace, or an object that stands for a module
+        return None
+    installed = file.parent if file.stem == "__init__" else file
+    beside = _packages_in(str(installed.parent))
+    if (named := next((package for package in beside if package.name == _normalised(module)), None)) is not None:
+        return named
+    return next((package for package in beside if installed.name in _top_level(package) or module in _top_level(package)), None)
+
+
+@cache
+def _packages_in(folder: str) -> list[_Package]:
+    return sorted(_listed(folder))
+
+
+def _listed(folder: str) -> Iterator[_Package]:
+    with contextlib.suppress(OSError):
+        for name in os.listdir(folder):
+            if found := _METADATA_FOLDER.fullmatch(name):
+                yield _Package(_normalised(found[1]), found[2], Path(folder, name))
+
+
+@cache
+def _top_level(package: _Package) -> frozenset[str]:
+    """Return the names of the modules, files or folders that a package has installed."""
+    for listing in ("top_level.txt", "RECORD"):
+        with contextlib.suppress(OSError):
+            return frozenset(re.findall(r"^[^/,\s]+", (package.metadata / listing).read_text("utf-8", "replace"), re.MULTILINE))
+    return frozenset()
+
+
+def _normalised(name: str) -> str:
+    return re.sub(r"[-_.]+", "-", name).lower()
