@@ -9,7 +9,8 @@ from __future__ import annotations
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from textwrap import shorten
 from typing import TYPE_CHECKING, Final, Self
 
@@ -72,6 +73,7 @@ class ProgressView:
         self._live: Live | None = None
         self._line_at = 0.0
         self._closed = threading.Event()
+        self._ticking = threading.Lock()
         self._ticker = threading.Thread(target=self._run, name="progress", daemon=True)
 
     def __enter__(self) -> Self:
@@ -102,6 +104,19 @@ class ProgressView:
                 self._draw(now, work)
         self._work = work
 
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Leave the terminal to somebody else during the block."""
+        with self._ticking:
+            if self._live is not None:
+                self._live.update("")
+                self._live.stop()
+            try:
+                yield
+            finally:
+                if self._live is not None:
+                    self._live.start()
+
     def tick(self) -> None:
         """Refresh the bar, or print a plain line if one is due."""
         now, work = self._clock(), self._work
@@ -110,7 +125,8 @@ class ProgressView:
 
     def _run(self) -> None:
         while not self._closed.wait(TICK_S):
-            self.tick()
+            with self._ticking:
+                self.tick()
 
     def _draw(self, now: float, work: WorkDone) -> None:
         if self._live is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 import re
 import select
@@ -22,10 +23,11 @@ from typing import Any, Final, Literal
 from fog_common.disclosure import Problem, public
 from fog_common.errors import OpError, Refused
 from fog_common.program import child as children
+from fog_common.wire.inputs import valid_libraries
 from fog_common.wire.text import printable
 from fog_learning.job.learner import LearnerSection
 from fog_learning.models import is_allowed
-from fog_learning.training import pipe
+from fog_learning.training import launch, pipe, terminal
 from fog_learning.training.child import is_own_file
 from fog_learning.training.learner import Arrays
 from fog_learning.training.pacing import is_slowed, rest_if_asked
@@ -45,6 +47,8 @@ class Output:
         self._lines = self._bytes = 0
         self.last = ""
         """The newest line."""
+        self._reading = threading.Lock()
+        self._rest, self._ended = b"", False
         self._thread = threading.Thread(target=self._read, name="learner-output", daemon=True)
         self._thread.start()
 
@@ -55,17 +59,25 @@ class Output:
         """Wait briefly for the last lines of a process that has ended."""
         self._thread.join(1.0)
 
-    def _read(self) -> None:
-        rest = b""
-        while chunk := os.read(self._fd, 1 << 16):
-            *lines, rest = (rest + chunk).split(b"\n")
-            rest = rest[-4 * LONGEST_LINE :]
+    def catch_up(self) -> None:
+        """Log the lines that are in the pipe now. Any thread may call it, as before a debugger's prompt."""
+        with self._reading:
+            if self._ended or not _readable(self._fd, 0.0):
+                return
+            chunk = os.read(self._fd, 1 << 16)
+            *lines, rest = (self._rest + chunk).split(b"\n")
+            self._rest, self._ended = rest[-4 * LONGEST_LINE :], not chunk
             for line in lines if self._lines <= MOST_LINES else lines[-1:]:
                 self._pass_on(line)
             self._bytes += len(chunk)
+
+    def _read(self) -> None:
+        while not self._ended:
+            _readable(self._fd, None)
+            self.catch_up()
             if self._bytes > FLOOD_BYTES:
                 time.sleep(0.01)
-        self._pass_on(rest)
+        self._pass_on(self._rest)
         os.close(self._fd)
 
     def _pass_on(self, line: bytes) -> None:
@@ -113,6 +125,8 @@ class CodeProcess:
         """Memory of the process so far."""
         self.warnings: list[Problem] = []
         """Of the newest request."""
+        self.libraries: dict[str, str] = {}
+        """The versions of Python and of the libraries that the process has imported so far."""
         self.secret_seeds = False
         """The code adds privacy noise of its own, so its random numbers do not follow from the job's seed."""
 
@@ -122,8 +136,7 @@ class CodeProcess:
         child.output.begin_call()
         try:
             pipe.send(child.socket, {"call": name, **values}, groups or {})
-            child.wait_for_answer(self._timeout_s)
-            answer, arrays = pipe.receive(child.socket)
+            answer, arrays = self._receive(child, name, values)
         except TimeoutError:
             child.process.send_signal(signal.SIGUSR1)
             place = self._place(child.stack(wait_s=1.0))
@@ -140,6 +153,8 @@ class CodeProcess:
         children.add_cpu(answer["cpu_s"] - child.cpu_s)
         child.cpu_s, self.peak_bytes = answer["cpu_s"], max(self.peak_bytes, answer["peak_bytes"])
         self._folder, self.warnings = answer["folder"], [Problem(*forms) for forms in answer["warnings"]]
+        if "libraries" in answer and answer["libraries"].keys() - self.libraries.keys():
+            self.libraries = valid_libraries(answer["libraries"] | self.libraries)
         if "error" in answer:
             raise OpError(Problem(*answer["error"]))
         if not self.secret_seeds and (answer["secret_seeds"] or "seed_was_public" in answer):
@@ -156,6 +171,29 @@ class CodeProcess:
             self._child.end()
             self._child = None
 
+    def _receive(self, child: _Child, call: str, values: Mapping[str, Any]) -> pipe.Message:
+        """Wait for the answer to a request, and meanwhile serve a debugger. KeyboardInterrupt if its user quits."""
+        began = time.monotonic()
+        child.wait_for_answer(self._timeout_s)
+        answer, arrays = pipe.receive(child.socket)
+        if "debugger" not in answer:
+            return answer, arrays
+        heading, prompt_s = f"{self._title} has stopped{_call_text(call, values)}; c continues, q ends the simulation\n", 0.0
+        while "debugger" in answer:
+            if answer["debugger"] is None:
+                raise KeyboardInterrupt
+            child.output.catch_up()
+            child.output.begin_call()
+            asked = time.monotonic()
+            line = terminal.read_command(heading + answer["debugger"])
+            heading, prompt_s = "", prompt_s + time.monotonic() - asked
+            pipe.send(child.socket, {"line": line}, {})
+            child.wait_for_answer(math.inf)
+            answer, arrays = pipe.receive(child.socket)
+        if "seconds" in answer:  # the simulator takes them for the time that the code needs
+            answer["seconds"] *= 1 - prompt_s / (time.monotonic() - began)
+        return answer, arrays
+
     def _running(self) -> _Child:
         if self._child is None or self._child.process.poll() is not None:
             self.close()
@@ -164,14 +202,17 @@ class CodeProcess:
             except OSError as error:
                 raise OpError(public(f"{self._title}'s interpreter {self._python} cannot be started: {error.strerror}; check ${PYTHON}")) from None
             with contextlib.suppress(OSError):  # the call finds out why the process has ended
-                pipe.send(self._child.socket, self._setup, {})
+                pipe.send(self._child.socket, {**self._setup, "terminal": terminal.has_terminal()}, {})
         return self._child
 
     def _crash(self, child: _Child, call: str) -> Problem:
         with contextlib.suppress(subprocess.TimeoutExpired):
             child.process.wait(1.0)
-        place = self._place(child.stack())
+        stack = child.stack()
         self.close()
+        if stack.startswith(launch.UNFIT):
+            return public(f"{self._title}'s interpreter {self._python} (${PYTHON}) {stack.removeprefix(launch.UNFIT)}")
+        place = self._place(stack)
         code, when = child.process.returncode, f" in {call}" if call in _NAMED else ""
         how = f"exited with code {code}" if code >= 0 else f"was ended by signal {-code} ({signal.strsignal(-code)})"
         hint = ", perhaps for lack of memory" if code == -signal.SIGKILL else ""
@@ -247,7 +288,7 @@ class _Child:
         (printed, prints), (self._stack, stack) = os.pipe(), os.pipe()
         self.output, self.cpu_s = Output(printed, label), 0.0
         fds = (theirs.fileno(), stack)
-        command = [python, str(Path(__file__).with_name("launch.py")), json.dumps(packages), *map(str, (os.getpid(), *fds))]
+        command = [python, launch.__file__, json.dumps(packages), *map(str, (os.getpid(), *fds))]
         try:
             self.process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=prints, stderr=prints, env=env, pass_fds=fds, start_new_session=True
@@ -290,10 +331,20 @@ class _Child:
         return text.decode(errors="replace").partition("\n\nExtension modules")[0]
 
 
-def _readable(fd: int, wait_s: float) -> bool:
+def _call_text(call: str, values: Mapping[str, Any]) -> str:
+    """Such as ' in train (slot 1, round 2)'."""
+    facts = ["central" if values["central"] else f"slot {values['slot']}"] if "slot" in values else []
+    if values.get("trial_s"):
+        facts.append("preflight")
+    elif "round" in values:
+        facts.append(f"round {values['round']}")
+    return (f" in {call}" if call in _NAMED else "") + (f" ({', '.join(facts)})" if facts else "")
+
+
+def _readable(fd: int, wait_s: float | None) -> bool:
     poll = select.poll()
     poll.register(fd, select.POLLIN)
-    return bool(poll.poll(1000 * max(0.0, wait_s)))
+    return bool(poll.poll(None if wait_s is None else 1000 * max(0.0, wait_s)))
 
 
 def _end(process: subprocess.Popen[bytes], watchdog: subprocess.Popen[bytes], sock: socket.socket, stack: int, output: Output, owner: int) -> None:
