@@ -24,7 +24,7 @@ PUBLIC_PREFIX: Final = "privacy.dp:"
 
 _QUOTED: Final = re.compile(r"""(?<!\w)b?['"].*['"]""")
 _NUMBER: Final = re.compile(
-    r"(?<=\s)(?<!line )(?<!row )(?<!column )(?<!has )(?<!than )(?!(?<=since )1970)[+-]?\.?\d[\d.e+-]*+(?! (?:fields|files|columns))(?![\w/])"
+    r"(?<=\s)(?<!line )(?<!row )(?<!column )(?<!has )(?<!than )(?!(?<=since )1970)[+-]?\.?\d[\d.e+-]*(?![\d.e+-])(?! (?:fields|files|columns))(?![\w/])"
 )
 """One that is neither a place in a file nor a size."""
 _MARKS: Final = " to '.' or ','"

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Final, Self
+from typing import Final
 
+from fog_common.backports import Self
 from fog_common.energy.model import EnergyConfig
 from fog_common.energy.reader import Integral
 from fog_common.energy.sysfs import number, product, text

@@ -10,8 +10,9 @@ import subprocess
 import sys
 import weakref
 from pathlib import Path
-from typing import Final, Self
+from typing import Final
 
+from fog_common.backports import Self
 from fog_common.energy.model import EnergyConfig
 from fog_common.energy.reader import Covers, Integral, NoReading
 from fog_common.program.board import has_nvidia_driver

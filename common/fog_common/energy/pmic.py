@@ -7,8 +7,9 @@ import shutil
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, Self
+from typing import Final
 
+from fog_common.backports import Self
 from fog_common.energy.model import EnergyConfig, PmicFit
 from fog_common.energy.reader import Integral, NoReading
 from fog_common.program.board import is_pi5

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Self
 
+from fog_common.backports import Self
 from fog_common.energy.model import EnergyConfig
 from fog_common.energy.reader import Covers
 from fog_common.energy.sysfs import number, text

@@ -4,21 +4,22 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterable, Sequence
-from datetime import UTC, datetime
-from typing import Final, Self
+from datetime import datetime, timezone
+from typing import Final
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from fog_common.backports import Self
 from fog_common.errors import ConfigError
 from fog_common.identity.keys import PrivateKey, new_key, public_key_of, read_certificate, read_key
 from fog_common.identity.roles import HolderKind
 
-VALID_FROM: Final = datetime(2000, 1, 1, tzinfo=UTC)
+VALID_FROM: Final = datetime(2000, 1, 1, tzinfo=timezone.utc)
 """Of every certificate: a board whose clock is behind still accepts it."""
-NO_END: Final = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
+NO_END: Final = datetime(9999, 12, 31, 23, 59, 59, tzinfo=timezone.utc)
 """Of the CA's own certificate (RFC 5280, section 4.1.2.5)."""
 
 
@@ -51,7 +52,7 @@ class Authority:
     def issue(self, name: str, kind: HolderKind, public_key: bytes, expires_at: float, hosts: Sequence[str] = ()) -> bytes:
         """See Issuer.issue. hosts: names and addresses of a broker, the only kind that may be a TLS server."""
         use = ExtendedKeyUsageOID.SERVER_AUTH if kind == "broker" else ExtendedKeyUsageOID.CLIENT_AUTH
-        until = max(datetime.fromtimestamp(expires_at, UTC), VALID_FROM)  # a clock that was never set gives an expired certificate
+        until = max(datetime.fromtimestamp(expires_at, timezone.utc), VALID_FROM)  # a clock that was never set gives an expired certificate
         draft = _draft(_name(name, kind), self.ca.subject, public_key_of(public_key), until)
         draft = draft.add_extension(x509.ExtendedKeyUsage([use]), critical=False)
         draft = draft.add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), critical=False)

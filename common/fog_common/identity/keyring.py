@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, Self, cast, get_args
+from typing import Final, cast, get_args
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, InvalidTag, UnsupportedAlgorithm
@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.x509.oid import NameOID
 
+from fog_common.backports import Self
 from fog_common.errors import ConfigError, WireError
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.files import certificate_in

@@ -22,10 +22,11 @@ and simulated. Contract of the host (fog_common.runtime.host):
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final, Literal, Self
+from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct
 
+from fog_common.backports import Self
 from fog_common.facts import NodeLink
 from fog_common.runtime.peers import Peer as Peer  # noqa: PLC0414 - machines import all from here
 from fog_common.runtime.requests import Deployed, Dismissed, Offering, Requested, Respond

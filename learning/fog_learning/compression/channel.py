@@ -7,11 +7,12 @@ compressed channel, or None; the plain channels have no state. A client is a num
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Final, Self, TypeAlias
+from typing import Final, TypeAlias
 
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from fog_common.backports import Self
 from fog_common.runtime.machine import Blob, Command, Handle, Numbers, OpNumbers, Peer, Ran, Ref, Run, Tag
 from fog_learning.compression.auto.chooser import SchemeChooser
 from fog_learning.compression.descriptor import is_drawn, seed_of

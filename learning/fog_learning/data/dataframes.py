@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import UTC, date, datetime, time
+from datetime import date, datetime, time, timezone
 from typing import TYPE_CHECKING, Any
 
 from fog_common.wire.inputs import InputColumn
@@ -94,4 +94,4 @@ def _seconds(value: Any) -> float:
     if not isinstance(value, date):
         return float(value)
     moment = value if isinstance(value, datetime) else datetime.combine(value, time())
-    return (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()
+    return (moment if moment.tzinfo else moment.replace(tzinfo=timezone.utc)).timestamp()

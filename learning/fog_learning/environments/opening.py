@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
-from typing import Any, assert_never
+from typing import Any
 
+from fog_common.backports import assert_never
 from fog_common.errors import ConfigError, Refused
 from fog_learning.environments.base import Environment, JointAgent
 from fog_learning.environments.blocks import CompetingLinks

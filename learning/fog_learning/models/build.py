@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
-from typing import assert_never
 
 import torch
 from torch import Tensor, nn
 
+from fog_common.backports import assert_never
 from fog_common.errors import ConfigError
 from fog_learning.models.custom_checks import complete
 from fog_learning.models.initial_weights import draw_weights

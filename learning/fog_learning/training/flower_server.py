@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-import tomllib
+import sys
 from collections.abc import Mapping
 from importlib import import_module
 from pathlib import Path
@@ -18,6 +18,11 @@ from flwr.serverapp.strategy import Strategy
 
 from fog_common.errors import ConfigError
 from fog_learning.training.learner import Arrays
+
+if sys.version_info >= (3, 11):
+    import tomllib  # noqa: TID251
+else:
+    import tomli as tomllib  # which Flower requires
 
 
 class _Started(BaseException):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 from functools import lru_cache
 from typing import Final
 
@@ -55,7 +55,7 @@ def seconds_as(text: str, spelling: str) -> float | None:
         time = datetime.strptime(text, spelling)
     except (ValueError, re.error):
         return None
-    return time.replace(tzinfo=time.tzinfo or UTC).timestamp()
+    return time.replace(tzinfo=time.tzinfo or timezone.utc).timestamp()
 
 
 @lru_cache(maxsize=4096)
@@ -76,6 +76,6 @@ def _midnight(date: str, day_first: bool) -> float | None:
         return None
     century = 0 if len(year) == 4 else 1900 if int(year) >= 69 else 2000
     try:
-        return datetime(century + int(year), month, day, tzinfo=UTC).timestamp()
+        return datetime(century + int(year), month, day, tzinfo=timezone.utc).timestamp()
     except ValueError:
         return None

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Self
-
 from msgspec import UNSET, UnsetType, field
 from msgspec.structs import replace
 
+from fog_common.backports import Self
 from fog_common.buffers import is_large
 from fog_common.runtime.machine import (
     Blob,

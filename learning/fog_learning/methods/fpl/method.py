@@ -6,11 +6,12 @@ of the next block. Features of a source that takes no part count as 0.
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, Self
+from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from fog_common.backports import Self
 from fog_learning.core.method import LOSS, RATING, Method, Segments
 from fog_learning.protocols.vertical.costs import demands, joining, traffic
 from fog_learning.protocols.vertical.settings import MESSAGES, REFUSES, JointSettings, build, check, cut, idle, ops, preflight, roles, shapes

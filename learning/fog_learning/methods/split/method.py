@@ -5,10 +5,9 @@ The protocol and its ops are those of `fog_learning.protocols.vertical`. The num
 
 from __future__ import annotations
 
-from typing import Self
-
 from msgspec.structs import replace
 
+from fog_common.backports import Self
 from fog_learning.core.method import LOSS, RATING, Method, Segments
 from fog_learning.protocols.vertical.costs import demands, joining, traffic
 from fog_learning.protocols.vertical.settings import MESSAGES, REFUSES, JointSettings, build, check, cut, idle, ops, preflight, roles, shapes

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Self
+from typing import Any
 
 from msgspec import Struct, to_builtins
 
+from fog_common.backports import Self
 from fog_common.config import suggest
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer

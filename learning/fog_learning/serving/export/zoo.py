@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from math import prod
-from typing import assert_never
 
 import numpy as np
 
+from fog_common.backports import assert_never
 from fog_learning.core.arrays import Array
 from fog_learning.models.layers import Conv, Flatten, GroupNorm, Layer, Linear, MaxPool, Relu, Shape
 from fog_learning.models.sources import JointSpec

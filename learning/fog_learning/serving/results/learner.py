@@ -7,9 +7,9 @@ import importlib.util
 import random
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import ExitStack, chdir, contextmanager
+from contextlib import ExitStack, contextmanager
 from importlib.machinery import PathFinder
-from os import environ
+from os import chdir, environ
 from pathlib import Path
 from types import FunctionType
 from typing import Any
@@ -71,7 +71,8 @@ def load_learner(
         stack.enter_context(_keeping_random_state())
         if folder is not None:
             stack.enter_context(_importable(folder, section.factory, allow_models))
-            stack.enter_context(chdir(folder))  # as in the Learner's own process
+            stack.callback(chdir, Path.cwd())
+            chdir(folder)  # as in the Learner's own process
         stack.callback(setattr, sys, "argv", sys.argv)
         sys.argv = [section.factory]
         try:
