@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import warnings
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
@@ -10,6 +11,7 @@ from fog_common.privacy.error_bar import error_bar_text
 from fog_common.wire.api.jobs import JobStatus, RoundShown
 from fog_common.wire.api.states import ENDED, RUNNING
 from fog_common.wire.text import printable
+from foglearn.job_warnings import NewWarnings
 
 Record: TypeAlias = dict[str, Any]
 Progress: TypeAlias = bool | Callable[[Record], object]
@@ -36,6 +38,7 @@ class Reporter:
             raise TypeError(f"progress: expected True, False or a function, got {progress!r}; a time limit is given as timeout=SECONDS")
         self._progress, self._costs = progress, costs
         self._state = ""
+        self._warnings = NewWarnings()
         self.last_round = 0
 
     def note(self, text: str) -> None:
@@ -44,6 +47,8 @@ class Reporter:
 
     def report(self, status: JobStatus, final: bool = False) -> None:
         """Report the new rounds of a status. Until it is `final`, a round waits for the bytes and joules of all nodes."""
+        for warning in self._warnings.of(status):
+            warnings.warn(f"{status.job}: {warning}", stacklevel=3)
         for entry in status.history:
             if entry.round <= self.last_round:
                 continue

@@ -89,10 +89,10 @@ def plain(value: Any, path: config.Path) -> Any:
     raise ConfigError(f"{config.dotted(path)}: expected text, a number, a list or a dict, got {type(value).__name__}")
 
 
-def refuse_registered(spec: dict[str, Any]) -> None:
-    """ConfigError for a job that needs a registry, in a command that starts a new fleet."""
-    if "retrain" in spec:
-        raise ConfigError("retrain: this command starts a new fleet, which has captured nothing; `fogctl loop demo` shows retraining")
+def refuse_registered(spec: dict[str, Any], simulated: bool = False) -> None:
+    """ConfigError for a job that needs a registry, in a command that starts a new fleet. simulated: a file stands for `retrain.model`."""
+    if "retrain" in spec and not simulated:
+        raise ConfigError("retrain: this command starts a new fleet, which has no version to start from; use `fogctl sim` or `fogctl submit`")
     if "registry" in spec["model"]:
         raise ConfigError(
             f"model.registry: this command starts a new fleet, which has no {spec['model']['registry']}; "

@@ -11,10 +11,13 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common import config
+from fog_common.errors import ConfigError
 from fog_common.wire.api.loops import LoopFile, LoopStatus
 from fog_common.wire.api.verbs import StartLoop
+from fog_learning.core.job_checks.retrain import require_captured
 from fog_learning.core.job_checks.unused_keys import warnings_in
 from fog_learning.core.job_reader import job_in
+from fog_learning.core.registry import method_of
 from fog_learning.job.sections import job_spec
 from foglearn.client import Client
 from foglearn.pretrained import with_base
@@ -36,6 +39,10 @@ def read_loop(document: config.Document, warn: Note = warnings.warn) -> LoopFile
         file.cycle_job(file.model), document.source, inside(document.lines), inside(document.options), (), inside(document.written)
     )
     job = job_in(section, fit=True)
+    try:
+        require_captured(job, method_of(job))
+    except ConfigError as error:
+        raise section.located(error) from None
     for text in warnings_in(section, job, False):
         warn(text)
     return replace(file, job=job_spec(replace(job, retrain=UNSET)))

@@ -40,6 +40,7 @@ class Result:
         privacy: The job's defences, with `epsilon_spent` and `delta`; None if it had neither. If the job started from another
             model, `privacy.lineage` has the guarantee of both together.
         problems: What went wrong although the job has a model, each as a sentence with its remedy.
+        warnings: What the nodes have found wrong with the job's code, in the same form.
     """
 
     def __init__(self, body: JobResult, read: Callable[[str], memoryview], project: str = "") -> None:
@@ -47,7 +48,7 @@ class Result:
         digests = [body.digest, *(model.digest for model in body.status.own_models if not body.round)]
         self._body, self._project, self._files = body, project, {digest: read(digest) for digest in set(digests) if digest}
         self.job, self.metrics, self.digest, self.version = body.job, body.numbers, body.digest, body.status.version
-        self.problems = body.status.problems
+        self.problems, self.warnings = body.status.problems, body.status.warnings
         self.privacy = body.status.privacy or None
 
     def __repr__(self) -> str:
@@ -137,6 +138,7 @@ def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Pat
         **({"by_node": shown(body.status.by_node)} if body.status.by_node and not body.round else {}),
         **({"class_metrics": shown(body.status.class_metrics)} if body.status.class_metrics and not body.round else {}),
         **({"problems": list(body.status.problems)} if body.status.problems else {}),
+        **({"warnings": list(body.status.warnings)} if body.status.warnings else {}),
         **own,
     }
 

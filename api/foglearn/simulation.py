@@ -29,6 +29,7 @@ from fog_sim import costs
 from fog_sim.faults import load_schedule
 from fog_sim.links import fleet
 from fog_sim.local import NODES, fleet_for, hand_in, run_on
+from fog_sim.parent import Parent
 from fog_sim.shape import load_shape, shape_for
 from fog_sim.world import Simulation
 from foglearn.following import checked_end, whole_status
@@ -158,8 +159,13 @@ def run_simulation(
 
     on_start: called once the setting is checked. Errors as of `simulate`.
     """
-    refuse_registered(setting.spec)
+    refuse_registered(setting.spec, simulated=True)
     spec = with_base(with_local_weights(without_labels(setting.spec)))
+    parent = Parent.find(spec["retrain"]["model"]) if "retrain" in spec else None
+    of_parent: dict[str, Any] = {}
+    if parent is not None:
+        spec["retrain"] = {**spec["retrain"], "model": parent.name}
+        of_parent = {"weights": parent.weight_files, "inherited": parent.inputs}
     began, job = time.perf_counter(), job_from(spec, "the job")
     places = load_shape(Path(setting.topology)) if setting.topology else shape_for(job, setting.nodes or job.nodes.count or NODES)
     check_fleet(job, {place.name: (place.tier, place.site) for place in places})
@@ -170,16 +176,20 @@ def run_simulation(
     with contextlib.ExitStack() as opened:
 
         def backend(*arguments: Any, **options: Any) -> tuple[Backend, costs.Costs]:
-            made = costs.torch_backend(*arguments, **options | {"allow_models": setting.allow_models})
+            made = costs.torch_backend(*arguments, **options | of_parent | {"allow_models": setting.allow_models})
             opened.callback(getattr(made[0], "close", lambda: None))  # a Learner's process must not wait for the garbage collector
             return made
 
         if setting.local:
             world = fleet_for(job, places, backend)
+            if parent is not None:
+                parent.register(world.coordinator)
             hand_in(world, job, run_on(world, job, lambda closed, rounds: on_progress(world, closed, rounds)))
             return world, whole_status(world.coordinator, job.name), time.perf_counter() - began
         world = Simulation(places, models, backend, seed=setting.seed, trace=trace, chunk_bytes=CHUNK_BYTES[setting.level])
         world.start(setting.limit_s)
+        if parent is not None:
+            parent.register(world.coordinator)
         name = world.submit(spec, after_s=0.0)
         if schedule is not None:
             world.inject(schedule)

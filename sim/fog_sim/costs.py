@@ -10,6 +10,7 @@ from typing import Any, Final
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
+from fog_common.wire.inputs import Inputs
 from fog_learning.core.backend import Backend, open_backend
 from fog_learning.core.costs.demands import TRAIN, value_bytes
 from fog_learning.core.method import Method
@@ -90,10 +91,18 @@ OpenBackend = Callable[[JobFile, dict[str, int], int], tuple[Backend, Costs]]
 
 
 def torch_backend(
-    job: JobFile, slots: dict[str, int], roster_size: int, allow_models: tuple[str, ...] = (), weights: Mapping[str, str] | None = None
+    job: JobFile,
+    slots: dict[str, int],
+    roster_size: int,
+    allow_models: tuple[str, ...] = (),
+    weights: Mapping[str, str] | None = None,
+    inherited: Inputs | None = None,
 ) -> tuple[Backend, Costs]:
-    """The real ops and their costs. allow_models: modules and factories that `model.import` may name. weights: as an agent's `weights:`."""
-    backend, costs = _real_backend(job, slots, roster_size, allow_models, weights)
+    """The real ops and their costs.
+
+    allow_models: modules and factories that `model.import` may name. weights: as an agent's `weights:`. inherited: those of `retrain.model`.
+    """
+    backend, costs = _real_backend(job, slots, roster_size, allow_models, weights, inherited)
     if job.strategy is UNSET:
         return backend, costs
     from fog_learning.training.backends.strategy import StrategyProcess, with_strategy
@@ -103,7 +112,7 @@ def torch_backend(
 
 
 def _real_backend(
-    job: JobFile, slots: dict[str, int], roster_size: int, allow_models: tuple[str, ...], weights: Mapping[str, str] | None
+    job: JobFile, slots: dict[str, int], roster_size: int, allow_models: tuple[str, ...], weights: Mapping[str, str] | None, inherited: Inputs | None
 ) -> tuple[Backend, Costs]:
     if method_of(job).serves:
         return open_backend("onnx", job, slots, roster_size, simulated=True), nominal_costs(job, 0)
@@ -113,7 +122,9 @@ def _real_backend(
         return learner_backend(job, slots, roster_size, allow_models, weights)
     from fog_sim.exact import ExactBackend
 
-    backend = ExactBackend(job, slots, roster_size, device="cpu", threads=1, evaluates=True, allow_models=allow_models, weights=weights)
+    backend = ExactBackend(
+        job, slots, roster_size, device="cpu", threads=1, evaluates=True, allow_models=allow_models, weights=weights, inherited=inherited
+    )
     costs = model_costs(job, backend.models.spec, backend.rows.test_count() if method_of(job).reads_data else 0, roster_size)
     if job.train.local_epochs is not UNSET:
         costs = replace(costs, steps_of=lambda slot: job.train.steps_for(len(backend.rows.train(slot)), 0))
@@ -133,7 +144,9 @@ def learner_backend(
     if backend.preflight() or backend.examples is None:
         return backend, nominal_costs(job, 0)
     rows, flops = backend.examples.rows or {0: 1}, {op: seconds * HOST_FLOPS for op, seconds in backend.seconds.items()}
-    flops["train"] = flops.get("train", 0.0) / rows[min(rows)]  # a trial that misses a strategy's extras has no time
+    flops["train"] = flops.get("train", 0.0) / next(
+        (rows[slot] for slot in sorted(rows) if rows[slot]), 1
+    )  # a trial that misses a strategy's extras has no time
     return backend, replace(nominal_costs(job, backend.shared.size_bytes // 4), measured=flops, rows=rows)
 
 

@@ -20,6 +20,7 @@ from fog_common.wire.consent import Sharer
 from fog_common.wire.own_models import OwnLack
 from fog_common.wire.serving import StoredFile
 from fog_coordinator.models.results import ResultFiles
+from fog_coordinator.state.job_warnings import record_warnings
 from fog_coordinator.state.jobs import Job
 from fog_learning.core.backend import Backend
 from fog_learning.core.registry import method_of, own_terms
@@ -111,9 +112,13 @@ def hand_in(world: Simulation, job: JobFile, run: LocalRun) -> None:
         file = stored(run.own[slot])
         return Blob(file.digest, file.size_bytes)
 
+    placed = coordinator.core.book[job.name].job
+    for text, slots in getattr(run.backend, "warnings", {}).items():
+        for slot in slots:
+            record_warnings(placed, placed.roster[slot], [text])
     weights = None if run.weights is None else stored(run.weights)
-    slots = range(len(coordinator.core.book[job.name].job.roster)) if terms is not None else ()
-    files = ResultFiles(weights if method_of(job).gives_model else None, own={slot: own(slot) for slot in slots})
+    owners = range(len(placed.roster)) if terms is not None else ()
+    files = ResultFiles(weights if method_of(job).gives_model else None, own={slot: own(slot) for slot in owners})
     kept = {number: stored(model).digest for number, model in run.kept.items()}
     coordinator.results[job.name] = bytes(coordinator.files.contents[weights.digest]) if weights else b""
     coordinator.kept[job.name] = {number: bytes(coordinator.files.contents[digest]) for number, digest in kept.items()}

@@ -294,7 +294,8 @@ class SimWorker:
         except FogError as error:
             self.core.on_refused(now, (problem_of(error, reads_rows=False),))
             return
-        if shared.problems:
+        unfit = getattr(shared.backend, "unfit_slot", None)
+        if shared.problems and (unfit is None or unfit in hosting.slots_of(desired, home.name)[0].values()):
             self.core.on_refused(now, tuple(shared.problems))
             return
         if home.world.station and home.world.station.air and shared.job.privacy.protects:
@@ -303,7 +304,7 @@ class SimWorker:
         if home.world.station and home.world.station.air and home.port.terminal is None and hosting.slots_of(desired, home.name)[0]:
             self.core.on_refused(now, (OUTSIDE,))
             return
-        if shared.job.privacy.protects:
+        if shared.job.privacy.protects and not shared.problems:
             from fog_learning.privacy.guard import PrivacyGuard
 
             secrets = self.core.secrets(Random(f"{shared.job.seed}/{home.name}/{self.incarnation}").randbytes, aes=True)

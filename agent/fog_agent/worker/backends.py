@@ -25,6 +25,7 @@ from fog_common.wire.modules import pinned_modules
 from fog_common.wire.projects import STRATEGY_BARRED, ShippedProject, job_learner_files, job_strategy_files
 from fog_common.wire.serving import MeasuredMemory
 from fog_learning.core.backend import Backend, open_backend
+from fog_learning.core.job_checks.retrain import captured_conflict
 from fog_learning.core.registry import method_of
 from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import JobFile
@@ -64,7 +65,8 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
         from fog_agent.monitor.frozen import frozen_copy
         from fog_learning.training.captured import CAPTURED
 
-        options |= {"paths": setup.datasets | {CAPTURED: str(frozen_copy(setup, job.retrain.name))}} if slots[0] else {}
+        if slots[0] and captured_conflict(job, method_of(job)) is None:
+            options["paths"] = setup.datasets | {CAPTURED: str(frozen_copy(setup, job.retrain.name))}
         options |= {} if job.learner else {"inherited": desired.inputs}
     if desired.light:
         os.environ.setdefault("NUMPY_MADVISE_HUGEPAGE", "0")  # huge pages in the heap make memory resident that nothing uses

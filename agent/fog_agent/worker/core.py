@@ -27,13 +27,13 @@ from msgspec.structs import replace
 from fog_agent.worker import hosting
 from fog_agent.worker.checkpoint_queue import CheckpointQueue
 from fog_agent.worker.effects import Connect, Effect, Note, Prepare, Reslot, Subscribe, Trace, Unsubscribe, Withhold
-from fog_agent.worker.error_filter import ErrorFilter
+from fog_agent.worker.error_filter import ErrorFilter, is_private
 from fog_agent.worker.figures import UsageCounter, WorkerFigures
 from fog_agent.worker.frames import State, WorkerSetup
 from fog_agent.worker.hosting import Prepared
 from fog_agent.worker.table_trust import ReadKeys, TableTrust
 from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, LinkStats, Received
-from fog_common.disclosure import problem_of
+from fog_common.disclosure import WITHHELD, as_problem, problem_of
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, WireError
 from fog_common.runtime.effects import Changed, Compute, Listen, Persist, Raised
@@ -110,6 +110,8 @@ class WorkerCore:
         self._door: DeviceDoor | None = None
         self._refusals: tuple[str, ...] = ()
         self._error_filter = ErrorFilter(setup)
+        self._warnings: dict[str, str | None] = {}
+        """A warning of the backend -> the form in which it leaves the node, if it may."""
         self._yields = ""
         self._unreached = ""
         """Reason for which the last attempt to reach the broker failed; '' while it is reached."""
@@ -218,6 +220,7 @@ class WorkerCore:
         self._move("prepared")
         self.host, self._prepared, self._refusals = host, prepared, ()
         self._rows = {row.name: row for row in method_of(prepared.job).ops}
+        self._take_warnings()
         self._effects.append(Connect(tuple(hosting.inbox(host, setup.fleet))))
         self._place(now, host)
 
@@ -255,6 +258,7 @@ class WorkerCore:
                 self._advanced = self._urgent = True
         if EPSILON_SPENT in numbers and compute.op == "train":
             self._epsilon_spent, self._urgent = numbers[EPSILON_SPENT], True
+        self._take_warnings()
         row = self._rows.get(compute.op)
         self.figures.ran(compute, row, seconds, numbers)
         self._hosted.on_ran(now, compute, outputs, hosting.disclosed_numbers(numbers, row, self.setup), seconds)
@@ -360,6 +364,16 @@ class WorkerCore:
         if (text := self._error_filter.outgoing(error, self.desired, self._table_trust.keys)) != error:
             self._effects.append(Withhold(str(error)))
         return text
+
+    def _take_warnings(self) -> None:
+        """Take over the backend's new warnings. In a private job, even the presence of one that has no public form may reveal a row."""
+        assert self.desired is not None
+        assert self._prepared is not None
+        for text in hosting.warnings_of(self._prepared.backend, self.setup, self.desired):
+            if text not in self._warnings:
+                secret = is_private(self.desired, self.setup.privacy_budgets) and as_problem(text).public == WITHHELD
+                self._warnings[text] = None if secret else self._outgoing(text)
+                self._urgent |= not secret
 
     def _move(self, event: str) -> None:
         self.phase = PHASES[self.phase, event]
@@ -474,5 +488,6 @@ class WorkerCore:
             challenge=self._table_trust.challenge,
             epsilon_spent=self._epsilon_spent,
             dp_noise=prepared.dp_noise if prepared else UNSET,
+            warnings=tuple(filter(None, self._warnings.values())) or UNSET,
         )
         self._effects.append(State(state, urgent))

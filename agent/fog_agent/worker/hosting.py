@@ -263,6 +263,15 @@ def disclosed(examples: ExampleSet | None, setup: WorkerSetup, desired: DesiredJ
     return replace(first, counts=counts, others=tuple(others))
 
 
+def warnings_of(backend: Backend, setup: WorkerSetup, desired: DesiredJob) -> list[str]:
+    """Return the backend's warnings. Simulated nodes share a backend, so each takes only those of its own slots."""
+    warnings: dict[str, set[int]] = getattr(backend, "warnings", {})
+    if not warnings or setup.backend != "simulated":
+        return list(warnings)
+    own = slots_of(desired, setup.node)[0].values()
+    return [text for text, slots in warnings.items() if not slots.isdisjoint(own)]
+
+
 def disclosed_numbers(numbers: Numbers, row: Op | None, setup: WorkerSetup) -> Numbers:
     """The numbers of an op, without those that the node's policy withholds."""
     if row is None or row.tells is None:

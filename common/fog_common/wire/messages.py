@@ -215,6 +215,8 @@ class WorkerState(Struct, frozen=True):
     """By this job on this node, under differential privacy."""
     dp_noise: Annotated[tuple[Noise, ...], Meta(max_length=FEW)] | UnsetType = UNSET
     """The kinds of noise that the job uses on this node, under differential privacy. They are known before its first training."""
+    warnings: Annotated[tuple[Text, ...], Meta(max_length=MOST_WARNINGS)] | UnsetType = UNSET
+    """What the user should know although the job goes on. They are shown to people, and decide nothing."""
 
 
 class Heartbeat(Struct, frozen=True, tag="Heartbeat"):

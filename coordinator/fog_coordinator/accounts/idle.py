@@ -74,7 +74,7 @@ def idle(entry: Entry) -> Iterator[Idle]:
     of_task: dict[str, list[OpFault]] = {}
     for key, fault in job.faults.items():
         of_task.setdefault(key.rpartition("/")[0], []).append(fault)
-    silent = history.silent(seat.slot for seat in job.seats if seat.slot >= 0)
+    silent = history.silent(seat.slot for seat in job.seats if seat.slot >= 0 and not seat.empty)
     seats = [seat for seat in job.seats if seat.slot >= 0 and (seat.node in job.ends or seat.task in of_task or seat.slot in silent)]
     due_of = history.due([seat.slot for seat in seats])
     for seat in seats:

@@ -20,6 +20,7 @@ from fog_coordinator.lifecycle.fleet_state import FleetState
 from fog_coordinator.lifecycle.watchdog import Watchdog
 from fog_coordinator.state.counts import flat
 from fog_coordinator.state.job_table import Entry
+from fog_coordinator.state.job_warnings import record_warnings
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.nodes import Node
 from fog_coordinator.state.rules import READY
@@ -211,6 +212,9 @@ class Intake:
         if worker.epsilon_spent:
             entry.job.epsilon_spent = max(entry.job.epsilon_spent or 0.0, worker.epsilon_spent)
         note_noise(entry, worker)
+        for text in record_warnings(entry.job, node, worker.warnings or ()):
+            self._quote(now, entry.job, node, "warning of {}", text)
+            self._fleet_state.write_soon(now, entry.job)
         if possible(now, entry, node, worker, counters):
             entry.job.metering.update(node, worker)
             entry.tally.update(now, node, worker.incarnation, counters)

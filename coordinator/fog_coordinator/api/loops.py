@@ -21,6 +21,7 @@ from fog_coordinator.models.projects import check_files
 from fog_coordinator.serving.candidate import check_label_gate
 from fog_coordinator.serving.labels import FleetLabels
 from fog_coordinator.state.loops import Loop
+from fog_learning.core.job_checks.retrain import require_captured
 from fog_learning.job.sections import job_spec
 
 
@@ -35,7 +36,9 @@ def start_loop(core: Core, now: float, user: str, question: StartLoop) -> LoopSt
         raise Refused(f"the loop's jobs need the name {file.model}, which the serving job has; serve the model under another --name")
     check_owner(core, user, served.id, served.user)
     check_label_gate(served.serving)
-    pinned, _ = pin(*core.check(file.cycle_job(f"{file.model}:{served.serving.active.version}")), core.models)
+    job, method = core.check(file.cycle_job(f"{file.model}:{served.serving.active.version}"))
+    require_captured(job, method)
+    pinned, _ = pin(job, method, core.models)
     check_files(job_spec(pinned), core.files)
     loop = core.loops.by_model.get(file.model) or Loop(file, user, now)
     if not loop.stopped and loop.user != user:

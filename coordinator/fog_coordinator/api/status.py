@@ -38,6 +38,7 @@ from fog_coordinator.placement.consent import rows_stay
 from fog_coordinator.placement.eligible import worker_of
 from fog_coordinator.placement.tree import heads_with_data
 from fog_coordinator.state.history import ClosedRound
+from fog_coordinator.state.job_warnings import warning_lines
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.seats import Seat
 from fog_coordinator.state.troubles import mistakes
@@ -142,6 +143,7 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         byte_parts=_byte_parts(core, job),
         link_bytes=link_bytes(core, job),
         transfers=transfers(core, job),
+        warnings=warning_lines(job),
         energy_j=energy(job),
         slots_move=any(seat.roams for seat in job.seats),
         step_bytes=_step_bytes(core, job),

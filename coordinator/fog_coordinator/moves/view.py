@@ -59,6 +59,7 @@ def settle(now: float, job: Job, registry: Registry, rules: Rules, busy: Mapping
             worker = node.workers.get(job.id) if node is not None else None
             if worker is not None and worker.examples is not None:
                 seat.examples = seat.examples or worker.examples.rows.get(seat.slot, 0)
+                seat.empty = worker.examples.rows.get(seat.slot) == 0 and "learner" in job.spec
                 seat.class_counts = worker.examples.counts.get(seat.slot, ())
         elif seat.incarnation and old is not None and not old.live:
             again.add(seat.node)

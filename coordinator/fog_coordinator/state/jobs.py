@@ -247,6 +247,8 @@ class Job(Struct, dict=True):
     """It is private, and has run on simulated nodes."""
     tree: Whole | UnsetType = UNSET
     """As in Placement."""
+    warnings: Annotated[dict[Passage, Annotated[list[Id], Meta(max_length=MANY)]], Meta(max_length=FEW)] = {}
+    """A warning -> the nodes that have reported it; see `job_warnings`."""
 
     def heed(self, file: JobFile, method: Method) -> None:
         """Note which rows of others its nodes will see, which tasks need no torch, and which model it takes."""

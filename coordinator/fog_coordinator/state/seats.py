@@ -132,6 +132,8 @@ class Seat(Struct):
     """See Peer.model."""
     roams: bool = False
     """Its slot is bound to no data, so that the task moves as a free one does, among the nodes that `nodes.select` admits."""
+    empty: bool = False
+    """Its node has reported that the Learner has no examples, so no update is expected."""
 
     @property
     def kind(self) -> str:

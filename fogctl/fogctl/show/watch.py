@@ -20,12 +20,13 @@ from fogctl.show.classes import class_lines
 from fogctl.show.heat_map import heat_map_lines
 from fogctl.show.history import ONE_PEER, unnamed_figures
 from fogctl.show.links import link_rows, transfer_lines
-from fogctl.show.output import Output, aligned, duration, error_bar_rows, label, listing, metric_text, size, step_time, visible, write
+from fogctl.show.output import Output, aligned, duration, error_bar_rows, label, listing, metric_text, size, step_time, visible, write, write_note
 from fogctl.show.row_movement import moved_rows
 from fogctl.show.servers import server_lines
 from fogctl.show.slots import adaptation_rows, evaluated_text, node_rows, participation_rows, peer_rows
 from fogctl.show.sources import source_rows
 from fogctl.show.usage import bytes_so_far, energy_rows, joules_text, part_rows
+from foglearn.job_warnings import NewWarnings
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -58,6 +59,7 @@ class Watch:
         self._said = ""
         self._problems: set[str] = set()
         """The gist of those that were printed."""
+        self._warnings = NewWarnings()
         self._transfers_at: float | None = None
 
     def __enter__(self) -> Self:
@@ -83,6 +85,8 @@ class Watch:
         self._pending = [entry for entry in new if entry.counted == "pending"]
         new = [entry for entry in new if entry.counted != "pending"]
         self._history += new
+        for warning in self._warnings.of(status):
+            write_note(f"warning: {warning}")
         if self.out.json:
             return
         if self._live is not None:
@@ -270,6 +274,7 @@ def details(status: JobStatus) -> Iterator[str]:
         yield f"  {_wait_line(wait).removeprefix(f'{head}: ')}"
     for problem in _untold(status, [head, *(wait.what for wait in status.waits)]):
         yield f"  problem: {problem}"
+    yield from (f"  warning: {warning}" for warning in status.warnings)
     if status.watching:
         yield f"  no slot is free for {', '.join(status.watching)}: they stand by for the next one"
     yield from (f"  {line}" if line else "" for line in summary_lines(status))

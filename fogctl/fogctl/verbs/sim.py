@@ -20,11 +20,12 @@ from fog_common.wire.api.shown import shown
 from fog_learning.job.sections import MAX_NODES
 from fogctl.jobfile import AllowOption, NameOption, SetOption, read_spec
 from fogctl.session import Session, command
-from fogctl.show.output import aligned, duration, figure_text, label, listing, metric_text, size
+from fogctl.show.output import aligned, duration, figure_text, label, listing, metric_text, size, write_note
 from fogctl.show.progress import ProgressView
 from fogctl.show.radio import radio_cells, radio_data, radio_lines
 from fogctl.stopping import stoppable
 from fogctl.verbs.ui import opened, require_server
+from foglearn.job_warnings import NewWarnings
 
 if TYPE_CHECKING:
     from fog_sim.world import Simulation
@@ -140,7 +141,7 @@ def register(app: typer.Typer) -> None:
         with stoppable(), ProgressView() as view, open(trace, "w", encoding="utf-8") if trace else contextlib.nullcontext() as file:
             show = partial(view.show, spec["name"])
             results = (
-                [_simulate(setting, show, file, out, worlds.append)]
+                [_simulate(setting, show, file, out, worlds.append, lambda text: write_note(f"warning: {text}"))]
                 if seeds == 1
                 else _by_seed(setting, tuple(session.methods()), seeds, parallel, show)
             )
@@ -151,6 +152,8 @@ def register(app: typer.Typer) -> None:
             session.out.result(results[0].data, [head, *results[0].lines])
         else:
             table = listing(list(results[0].cells), [list(result.cells.values()) for result in results], spare=("event log",))
+            for warning in NewWarnings().among(dict.fromkeys(text for result in results for text in result.data.get("warnings", ()))):
+                write_note(f"warning: {warning}")
             problems = [f"problem with seed {seed + k}: {text}" for k, result in enumerate(results) for text in result.data.get("problems", ())]
             session.out.result({"runs": [result.data for result in results]}, [head, *table, *problems])
 
@@ -192,14 +195,21 @@ def _simulate(
     trace: TextIO | None = None,
     out: Path | None = None,
     keep: Callable[[Simulation], None] = lambda world: None,
+    warn: Callable[[str], None] = lambda text: None,
 ) -> SimResult:
     """Run the job, and write its result to `out`. show: gets the fraction done and texts about it. Errors as of `foglearn.simulate`."""
+    from fog_coordinator.state.job_warnings import warning_lines
     from fogctl.show.contributions import contribution_lines
     from fogctl.show.written import written_lines
     from foglearn.result import write_result
     from foglearn.simulation import run_simulation, simulated_results
 
+    new_warnings = NewWarnings()
+
     def progress(world: Simulation, closed: int, rounds: int, ended: bool = False) -> None:
+        if (core := world.coordinator.core) is not None and (entry := core.book.get(setting.spec["name"])) and entry.job.started_at is not None:
+            for warning in new_warnings.among(warning_lines(entry.job)):
+                warn(warning)
         simulated = () if setting.local else (f"{duration(world.kernel.now)} simulated",)
         show(1.0 if ended else min(closed / max(1, rounds), 0.999), f"round {closed} of {rounds}", *simulated)
 
@@ -210,6 +220,8 @@ def _simulate(
     if status.problems:
         result.data["problems"] = list(status.problems)
         result.lines.extend(f"problem: {problem}" for problem in status.problems)
+    if status.warnings:
+        result.data["warnings"] = list(status.warnings)
     result.lines.extend(_tree_lines(world, status.job))
     if status.contributions:
         result.data.setdefault("contributions", shown(status.contributions))

@@ -565,7 +565,7 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     checkpoint: Checkpointing | UnsetType = UNSET
     """Fewer checkpoints, to spare SD cards. If the section is left out, every round has one."""
     retrain: Retrain | UnsetType = UNSET
-    """Go on from a served version, with the examples that the nodes have captured and labelled. `fogctl loop` sets this in each cycle."""
+    """Start from an earlier version of the model, whether it is built in, a Learner's or a Flower client's. `fogctl loop` sets this in each cycle."""
     contributions: ValuationRule | Contributions | UnsetType = UNSET
     """Makes the root of `fedavg` or `fog` compute each node's share of the gain in each round, which `fogctl job contributions` shows. Give a rule,
     such as `shapley`, or a section with `by` and its parameters."""

@@ -41,6 +41,10 @@ from fog_learning.training.seeding import noise_uses_global_generators, protect_
 MOST_EXAMPLES: Final = 2**32 - 1
 LONGEST_TEXT: Final = 600
 """Characters of an exception's text that are reported; the log has all of it."""
+GROWING: Final = (
+    "Models that grow, such as random forests and boosted trees, cannot be federated; train one in one place and serve it "
+    "(see `fogctl docs learners`, Models that grow)"
+)
 _T = TypeVar("_T")
 
 
@@ -54,6 +58,24 @@ class _TrialOver(BaseException):
 
 class _SeedWasPublic(Exception):
     """The call has loaded a library that adds privacy noise, after its generators got a public seed."""
+
+
+class _RecordingPaths(Mapping[str, str]):
+    """`Context.weight_files`, which remembers the names that were looked for."""
+
+    def __init__(self, paths: Mapping[str, str]) -> None:
+        self._paths = paths
+        self.asked: set[str] = set()
+
+    def __getitem__(self, name: str) -> str:
+        self.asked.add(name)
+        return self._paths[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._paths)
+
+    def __len__(self) -> int:
+        return len(self._paths)
 
 
 class Code:
@@ -112,11 +134,14 @@ class Learners(Code):
     def __init__(self, setup: Mapping[str, Any]) -> None:
         super().__init__(setup)
         self._built: dict[tuple[int, bool], Learner] = {}
+        self._weight_files = _RecordingPaths(setup["places"]["weight_files"])
 
     def describe(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
         """Return, with `count`, the number of examples, and with `first` all that is the same on every node. The Learner must not have trained yet."""
         learner = self._learner(request)
         examples = self._examples(learner) if request["count"] else 0
+        if examples and (check_setup := getattr(learner, "check_setup", None)) and hasattr(learner, "uses_our_loop"):
+            self._call("TorchLearner", partial(check_setup, private=request.get("per_row", False)))
         if not request["first"]:
             return {"examples": examples}, {}
         weights = as_arrays("initial_weights", self._call("initial_weights", learner.initial_weights))
@@ -162,7 +187,7 @@ class Learners(Code):
                 protect_flower_noise()
                 answer = self._call("evaluate", lambda: learner.evaluate(groups["weights"]))
             examples, metrics = _pair("evaluate", answer, "(examples, metrics)")
-            count = _count("evaluate", examples, least=0)
+            count = _count("evaluate", examples)
             numbers = {**(_numbers("evaluate", metrics) if count else {}), "examples": float(count)}
             return {"numbers": numbers, "seconds": time.perf_counter() - began}, {}
         return {"seconds": time.perf_counter() - began}, {}
@@ -174,6 +199,10 @@ class Learners(Code):
             examples, correct = self._call("evaluate", partial(learner.evaluate_privately, groups["weights"]))
             return {"numbers": {"examples": float(examples), "correct": float(correct)}, "seconds": time.perf_counter() - began}, {}
         return {"seconds": time.perf_counter() - began}, {}
+
+    def opened_weights(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
+        """Return the names of the weights whose paths the code has asked for."""
+        return {"names": sorted(self._weight_files.asked)}, {}
 
     def forget(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
         """Drop an instance, so that a trial leaves no trace in it."""
@@ -207,7 +236,8 @@ class Learners(Code):
 
     def _build(self, factory: Callable[..., Any], request: Mapping[str, Any]) -> Learner:
         setup = self._setup
-        context = Context(request["slot"], request["slots"], setup["seed"], _device(setup["device"]), request["central"], **setup["places"])
+        places = {**setup["places"], "weight_files": self._weight_files}
+        context = Context(request["slot"], request["slots"], setup["seed"], _device(setup["device"]), request["central"], **places)
         self.doing = setup["reference"]
         return build_learner(factory, context, setup["arguments"])
 
@@ -271,11 +301,11 @@ def _pair(call: str, answer: object, wanted: str) -> tuple[Any, Any]:
     return answer[0], answer[1]
 
 
-def _count(call: str, value: Any, least: int = 1) -> int:
+def _count(call: str, value: Any) -> int:
     with contextlib.suppress(TypeError):
-        if least <= (count := operator.index(value)) <= MOST_EXAMPLES:
+        if 0 <= (count := operator.index(value)) <= MOST_EXAMPLES:
             return count
-    rest = f"as the number of examples; expected a whole number from {least} to {MOST_EXAMPLES}"
+    rest = f"as the number of examples; expected a whole number from 0 to {MOST_EXAMPLES}"
     raise Mistake(Problem(f"{call} returned {repr(value)[:40]} {rest}", f"{call} returned a {type(value).__name__} {rest}"))
 
 
@@ -307,7 +337,10 @@ def as_arrays(call: str, value: object, what: str = "weights") -> Arrays:
             array = np.asarray(None)
         if array.dtype.kind not in "fiub" or array.dtype.itemsize > 8:
             kind = getattr(each, "dtype", type(each).__name__)
-            raise Mistake(public(f"{call} gave {kind} as {name!r} in {what}; expected an array of float16, float32, float64, integers or booleans"))
+            grows = f". {GROWING}" if isinstance(each, bytes) or hasattr(each, "fit") else ""
+            raise Mistake(
+                public(f"{call} gave {kind} as {name!r} in {what}; expected an array of float16, float32, float64, integers or booleans{grows}")
+            )
         arrays[name] = array.astype(array.dtype.newbyteorder("<"), copy=False)
     return arrays
 
@@ -320,7 +353,8 @@ def _report(error: BaseException, code: Code) -> Problem:
     own = [frame for frame in trace.stack if folder and is_own_file(frame.filename, folder)]
     del trace.stack[: trace.stack.index(own[0]) if own else 0]
     ours = isinstance(error, FogError) and own[-1:] != trace.stack[-1:]
-    sys.stderr.writelines([*trace.stack.format(), f"{problem_of(error).unsealed}\n"] if ours else trace.format())  # a log travels unsealed
+    stack = trace.stack.format() if own else []
+    sys.stderr.writelines([*stack, f"{problem_of(error).unsealed}\n"] if ours else trace.format())  # a log travels unsealed
     place = f" ({Path(own[-1].filename).name}:{own[-1].lineno}: {(own[-1].line or '')[:120]})" if own else ""
     if isinstance(error, ModuleNotFoundError) and error.name:
         return public(f"Python package {error.name} is not installed{place}; install it for {sys.executable}")

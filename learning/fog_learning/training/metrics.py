@@ -22,6 +22,7 @@ from fog_learning.core.class_counts import (
     in_one_form,
     is_class_count,
 )
+from fog_learning.job.metric_names import plain_name
 
 
 class Count(float):
@@ -93,7 +94,8 @@ def as_numbers(metrics: object, training: bool) -> dict[str, float]:
         training: They are those of `train`.
 
     Returns:
-        Of training, `loss` keeps its name and the others become `train_NAME`. Of evaluation, a Count becomes `count/NAME`.
+        A name's signs become `_`, so `val/acc` is `val_acc`. Of training, `loss` keeps its name and the others become `train_NAME`.
+        Of evaluation, a Count becomes `count/NAME`. A mean that is None or not finite is NaN, but the `loss` of training must be finite.
 
     Raises:
         ValueError: These are no metrics. The text goes on after "train returned".
@@ -110,7 +112,8 @@ def as_numbers(metrics: object, training: bool) -> dict[str, float]:
             continue
         if (key := _key(name, value, training)) in numbers:
             raise ValueError(f"two metrics that would both be shown as {key!r}; rename one")
-        numbers[key] = _as_number(name, value)
+        optional = not isinstance(value, Count) and not (training and key == "loss")
+        numbers[key] = math.nan if optional and _is_undefined(value) else _as_number(name, value)
         if len(numbers) > MOST_PER_CALL:
             raise ValueError(f"more than {MOST_PER_CALL} metrics; return fewer (those of class_counts are not counted)")
     if not consistent(classes):
@@ -118,9 +121,14 @@ def as_numbers(metrics: object, training: bool) -> dict[str, float]:
     return numbers | as_counts(in_one_form(classes))
 
 
-def _key(name: object, value: object, training: bool) -> str:
-    if not isinstance(name, str) or not NAME.fullmatch(name):
-        raise ValueError(f"a metric named {repr(name)[:60]}; a name is a letter and then letters, digits or _, at most 40 in all")
+def _is_undefined(value: Any) -> bool:
+    plain = value.item() if getattr(value, "shape", None) == () else value
+    return plain is None or (isinstance(plain, float) and not math.isfinite(plain))
+
+
+def _key(given: object, value: object, training: bool) -> str:
+    if not isinstance(given, str) or not NAME.fullmatch(name := plain_name(given)):
+        raise ValueError(f"a metric named {repr(given)[:60]}; a name begins with a letter, and has at most 40 characters of ASCII")
     if training:
         if isinstance(value, Count):
             raise ValueError(f"a Count as the metric {name!r}; metrics of training are averaged, and only evaluate can return counts")

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import hashlib
 import json
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import cached_property
 from itertools import islice
@@ -16,10 +17,12 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from fog_learning.training import torch_loop
+from fog_common.disclosure import public
+from fog_learning.training import torch_checks, torch_loaders, torch_loop
+from fog_learning.training.job_warnings import warn
 from fog_learning.training.learner import Arrays, Context, Learner, Round
+from fog_learning.training.torch_loaders import TRIAL_BATCHES, FirstBatches, reseeded
 
-TRIAL_BATCHES: Final = 2
 STRUCTURE: Final = "torch/structure"
 """Name in `round.state` of the JSON text that holds everything of the kept state but its tensors."""
 
@@ -39,12 +42,13 @@ class TorchLearner(Learner):
         train: Trains for one round, called as `train(model, loader, optimizer, scheduler)` without the arguments that were not given here.
             It returns the loss, a dict of metrics or None.
         loss: In place of `train`: called as `loss(model(inputs), targets)` on each batch `(inputs, targets)`, and returns their mean loss. It
-            needs `optimizer`. The scheduler then takes one step in each round.
+            needs `optimizer`. The scheduler then takes one step in each round, ReduceLROnPlateau with the round's mean loss.
         evaluate: Called as `evaluate(model, loader)` in evaluation mode without gradients. It returns a dict of metrics. Under `privacy.dp`,
             a federated evaluation does not call it: the node counts the right answers on `test_loader` itself.
         optimizer: An optimiser of the module's parameters.
         scheduler: Its learning rate scheduler, which your function steps.
         extras: Further objects with `state_dict` and `load_state_dict` by name, such as a gradient scaler. They are treated like the optimiser.
+            A module among them stays on the node, and the optimiser may train it.
         keep_state: Carry the state of optimiser, scheduler and extras from round to round, in the node's checkpoint. Otherwise each round
             begins with the state that they have now.
         statistics: Names or shell patterns of the buffers to share. None: the running statistics of normalisation layers.
@@ -87,6 +91,8 @@ class TorchLearner(Learner):
             raise ValueError("loss= replaces train=, and needs optimizer=")
         self._train, self._evaluate, self.__loss = train, evaluate, loss
         self.__mechanism: Sequence[Any] | None = None
+        self.__unoptimised: list[str] | None = None
+        """Trainable parameters that no optimiser holds; None until they are compared."""
         self._keep_state, self._example_input = keep_state, example_input
         for name, value in (("classes", classes), ("features", features), ("image", image), ("sound", sound)):
             if value is not None:  # a subclass may have its own
@@ -133,16 +139,13 @@ class TorchLearner(Learner):
         """Return the number of examples in one pass over `loader`.
 
         Raises:
-            TypeError: Neither its sampler nor its data set has a length.
+            TypeError: Neither its samplers nor its data set tell their length.
         """
-        if isinstance(batches := getattr(loader, "sampler", None), torch.utils.data.BatchSampler):  # its length counts batches
-            return len(batches.sampler)
-        if isinstance(loader, list | tuple):
-            return sum(len(_first_tensor(batch)) for batch in loader)
-        for part in ("sampler", "dataset"):
-            if (length := _length(getattr(loader, part, None))) is not None:
-                return length
-        raise TypeError(f"cannot count the examples of a {type(loader).__name__}: give its data set a __len__, or write the method count_examples")
+        if (count := torch_loaders.count_examples(loader)) is None:
+            raise TypeError(
+                public(f"cannot count the examples of a {type(loader).__name__}: give its data set a __len__, or write the method count_examples")
+            )
+        return count
 
     # -- Learner ---------------------------------------------------------------------------
 
@@ -153,26 +156,41 @@ class TorchLearner(Learner):
         return {name: array.copy() for name, array in self._initial.items()}
 
     def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
+        self.check_setup(private=self.__mechanism is not None)
+        if self.uses_our_loop and self.scheduler is not None:
+            torch_checks.check_schedule(self.scheduler, round.total, keep_state=self._keep_state)
+        if not round.trial:
+            return self._train_on(self.train_loader, weights, round)
+        try:
+            if self.__mechanism is None and (batches := self._count_batches(self.train_loader)) > TRIAL_BATCHES:
+                with contextlib.suppress(Exception):  # the code may need a whole pass, so only an error with the real loader counts
+                    return self._train_on(FirstBatches(self.train_loader, batches, self.num_examples()), weights, round)
+            return self._train_on(self.train_loader, weights, round)
+        finally:  # model and optimiser may be a module's globals, which the next instance takes for new
+            self._write(self._initial)
+            self._load_state(copy.deepcopy(self._fresh))
+
+    def _train_on(self, loader: Any, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
         began = perf_counter()
         self._write(weights)
-        state = _unpack(round.state) if self._keep_state and STRUCTURE in round.state else copy.deepcopy(self._fresh)
-        for name, each in self._stateful.items():
-            each.load_state_dict(state[name])
+        self._load_state(_unpack(round.state) if self._keep_state and STRUCTURE in round.state else copy.deepcopy(self._fresh))
         self.model.zero_grad(set_to_none=True)
         self.model.train()
-        loader = _reseeded(self.train_loader)
-        if round.trial and self.__mechanism is None and (batches := self._count_batches(loader)) > TRIAL_BATCHES:
-            loader = _FirstBatches(loader, batches)
+        reseeded(self.train_loader)
         returned = self.train_model(loader, round)
         self._check_unshared()
         if self._keep_state and self._stateful:
             for name in [name for name in round.state if name.startswith("torch/")]:
                 del round.state[name]
             round.state.update(_pack(self._state()))
-        if isinstance(loader, _FirstBatches) and loader.skipped_s:
+        if isinstance(loader, FirstBatches) and loader.skipped_s:
             spent_s = perf_counter() - began
             round.fraction = spent_s / (spent_s + loader.skipped_s)
-        return self._read(), _detached({} if returned is None else returned if isinstance(returned, Mapping) else {"loss": returned})
+        trained = self._read()
+        if still := [name for name in self.__unoptimised or () if name in trained and np.array_equal(trained[name], weights[name])]:
+            remedy = "add them to it, or freeze them with requires_grad_(False), which also saves their traffic"
+            warn(public(f"the optimiser lacks {torch_checks.some_of(still)}, so they are not trained; {remedy}"))
+        return trained, _detached({} if returned is None else returned if isinstance(returned, Mapping) else {"loss": returned})
 
     def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
         if self.test_loader is None:
@@ -182,7 +200,7 @@ class TorchLearner(Learner):
         self._write(weights)
         self.model.eval()
         with torch.no_grad():
-            metrics = self.evaluate_model(_reseeded(self.test_loader))
+            metrics = self.evaluate_model(reseeded(self.test_loader))
         if not isinstance(metrics, Mapping):
             raise TypeError(f"the evaluation function returned a {type(metrics).__name__}; return a dict such as {{'accuracy': 0.9}}")
         return examples, _detached(metrics)
@@ -210,7 +228,21 @@ class TorchLearner(Learner):
             return {name: value for name, value in batch.items() if name not in ("label", "labels")}
         return batch[0] if isinstance(batch, tuple | list) else batch
 
-    # -- privacy.dp ------------------------------------------------------------------------
+    # -- what the node calls ---------------------------------------------------------------
+
+    def check_setup(self, *, private: bool) -> None:
+        """Compare model, optimiser and loader before the first training, and raise ConfigError if they do not belong together. Internal.
+
+        The constructor does not, because it also builds the model of a finished result. private: the job runs DP-SGD.
+        """
+        if self.__unoptimised is not None:
+            return
+        if not private and torch_loaders.length(self.train_loader) == 0:  # DP-SGD draws its own batches
+            torch_loaders.refuse_dropped(self.train_loader, self.num_examples())
+        if self.uses_our_loop:
+            torch_checks.check_loop(self.optimizer, self.scheduler, private=private)
+        torch_checks.check_scheduler(self.scheduler, self.model)
+        self.__unoptimised = torch_checks.unoptimised_parameters(self.model, self._stateful.values())
 
     @property
     def uses_our_loop(self) -> bool:
@@ -260,6 +292,10 @@ class TorchLearner(Learner):
     def _state(self) -> dict[str, Any]:
         return {name: each.state_dict() for name, each in self._stateful.items()}
 
+    def _load_state(self, state: Mapping[str, Any]) -> None:
+        for name, each in self._stateful.items():
+            each.load_state_dict(state[name])
+
     def _check_unshared(self) -> None:
         """A tensor that changes and is not shared would be missing from the result, and lost in a crash."""
         for name, parameter in self.model.named_parameters():
@@ -275,48 +311,9 @@ class TorchLearner(Learner):
 
     def _count_batches(self, loader: Any) -> float:
         """0 if unknown."""
-        if (length := _length(loader)) is not None:
+        if (length := torch_loaders.length(loader)) is not None:
             return length
         return self.num_examples() / size if (size := getattr(loader, "batch_size", None)) else 0
-
-
-class _FirstBatches:
-    """A loader whose every pass ends after TRIAL_BATCHES batches."""
-
-    def __init__(self, loader: Any, batches: float) -> None:
-        self._loader, self._skipped = loader, batches - TRIAL_BATCHES
-        self.skipped_s = 0.0
-        """How long the other batches would have taken, going by the last one: the first also pays for warming up."""
-
-    def __iter__(self) -> Iterator[Any]:
-        began = ended = perf_counter()
-        for batch in islice(self._loader, TRIAL_BATCHES):
-            yield batch
-            began, ended = ended, perf_counter()
-        self.skipped_s += (ended - began) * self._skipped
-
-    def __len__(self) -> int:
-        return TRIAL_BATCHES
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
-
-
-def _length(sized: Any) -> int | None:
-    try:
-        return len(sized)
-    except TypeError:
-        return None
-
-
-def _reseeded(loader: Any) -> Any:
-    """Make the random numbers that a DataLoader carries from pass to pass follow from this call's seed."""
-    for owner in (loader, getattr(loader, "sampler", None), getattr(getattr(loader, "batch_sampler", None), "sampler", None)):
-        if isinstance(generator := getattr(owner, "generator", None), torch.Generator):
-            generator.manual_seed(torch.initial_seed())
-    if getattr(loader, "persistent_workers", False):
-        loader._iterator = None  # workers are seeded only when they start
-    return loader
 
 
 def _persistent_buffers(model: torch.nn.Module) -> dict[str, torch.Tensor]:
@@ -332,12 +329,6 @@ def _select_statistics(model: torch.nn.Module, buffers: Collection[str], pattern
         if not any(fnmatchcase(name, pattern) for name in buffers):
             raise ValueError(f"statistics: {pattern!r} matches no buffer; the model has {', '.join(islice(buffers, 10)) or 'none'}")
     return tuple(name for name in buffers if any(fnmatchcase(name, pattern) for pattern in patterns))
-
-
-def _first_tensor(batch: Any) -> Any:
-    while isinstance(batch, Mapping | list | tuple):
-        batch = next(iter(batch.values() if isinstance(batch, Mapping) else batch))
-    return batch
 
 
 def _array(tensor: torch.Tensor) -> np.ndarray[Any, Any]:

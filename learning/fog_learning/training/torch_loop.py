@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
+from functools import partial
 from importlib import import_module
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DataLoader, RandomSampler, SequentialSampler, default_collate
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
+from fog_learning.training.torch_checks import required_arguments
 
 Loss = Callable[[Any, Any], Any]
 
@@ -21,16 +25,30 @@ def epoch(model: nn.Module, loader: Any, loss: Loss, optimizer: Any, scheduler: 
     """Train, and return the mean loss of the batches; None with a mechanism, under which it stays private."""
     losses = []
     if mechanism is None:
+        takes_closure = bool(required_arguments(optimizer.step))  # as L-BFGS does
         for batch in loader:
-            optimizer.zero_grad()
-            (value := loss(*forward(model, batch))).backward()
-            optimizer.step()
+            backward = partial(_backward, model, loss, optimizer, batch)
+            if takes_closure:
+                value = optimizer.step(backward)
+            else:
+                value = backward()
+                optimizer.step()
             losses.append(value.item())
     else:
         _private_steps(model, loader, loss, optimizer, mechanism)
-    if scheduler is not None:
+    mean = sum(losses) / len(losses) if losses else None
+    if isinstance(scheduler, ReduceLROnPlateau):
+        scheduler.step(math.inf if mean is None else mean)
+    elif scheduler is not None:
         scheduler.step()
-    return sum(losses) / len(losses) if losses else None
+    return mean
+
+
+def _backward(model: nn.Module, loss: Loss, optimizer: Any, batch: Any) -> Tensor:
+    optimizer.zero_grad()
+    value: Tensor = loss(*forward(model, batch))
+    value.backward()
+    return value
 
 
 def poisson_schedule(model: nn.Module, loader: Any, optimizer: Any) -> tuple[float, int]:
@@ -96,5 +114,9 @@ def forward(model: nn.Module, batch: Any) -> tuple[Any, Tensor]:
     if not isinstance(batch, tuple | list) or len(batch) != 2:
         raise TypeError(public("with loss=, each batch must be a pair (inputs, targets); change the loader's collate_fn, or pass train=FUNCTION"))
     (inputs, targets), device = batch, next(model.parameters()).device
+    if not (hasattr(inputs, "to") or isinstance(inputs, Mapping)) or not hasattr(targets, "to"):
+        raise TypeError(
+            public("with loss=, the inputs must be a tensor or a dict of tensors, and the targets a tensor; otherwise pass train=FUNCTION")
+        )
     outputs = model(**{name: each.to(device) for name, each in inputs.items()}) if isinstance(inputs, Mapping) else model(inputs.to(device))
     return outputs, targets.to(device)

@@ -299,6 +299,8 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     """Absent until a node has reported them."""
     transfers: tuple[TransferShown, ...] = ()
     """Those with the most bytes left."""
+    warnings: tuple[str, ...] = ()
+    """What its nodes have found wrong with its code although it goes on, each with the nodes' names and a remedy."""
 
 
 class Submitted(Struct, frozen=True, kw_only=True):
@@ -398,6 +400,8 @@ class ModelCard(Struct, frozen=True, kw_only=True):
     """Of a job that stored no inputs. With `scale: shared`, `inputs` are those of the usual files of its data set."""
     learner: dict[str, Any] | UnsetType = UNSET
     """The job file's `learner` section, without the path of its project. Then `model` is {}, and the result holds the arrays that were shared."""
+    strategy: str | UnsetType = UNSET
+    """With `learner.flower`: the strategy that ran, such as `FedProx(proximal_mu=0.1)`, or the job's keys that took its place."""
     base_digest: str | UnsetType = UNSET
     """With `learner`: its digest of the frozen weights, which the result lacks; '': it gave none."""
     seed: Whole | UnsetType = UNSET

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import copy
 from pathlib import Path
@@ -17,6 +18,7 @@ from fog_common.telemetry.speed import Speed
 from fog_common.wire import tensors
 from fog_common.wire.findings import BlockReport, ClassSet
 from fog_common.wire.inputs import ExampleSet, Inputs, LearnerCosts, SharedWeights
+from fog_common.wire.text import listed
 from fog_learning.core.array_backend import run_plain
 from fog_learning.core.arrays import ARRAY_TYPES, TYPE_NAMES, Arrays
 from fog_learning.core.backend import OpResult
@@ -24,10 +26,12 @@ from fog_learning.core.job_checks.metrics import missing_metrics
 from fog_learning.core.model_card import short_digest
 from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
+from fog_learning.job.weights import local_name
 from fog_learning.strategies.custom import BESIDE, Untrained, config_of, dtype_beside, extras_of, first_value, model_of, returned_beside
 from fog_learning.strategies.fedavg import on_grid
 from fog_learning.strategies.validation import is_finite, require_fit
 from fog_learning.training.backends.base_weights import load_weights
+from fog_learning.training.child import GROWING
 from fog_learning.training.process import LearnerProcess
 
 TRIAL_S: Final = 10.0
@@ -37,6 +41,11 @@ TRIAL_STEPS: Final = 2
 STATE_COPIES: Final = 5
 """Of `round.state` that a worker may hold, so that rounds can be repeated."""
 MAX_WARNINGS: Final = 8
+"""Of one slot."""
+UNCHANGED: Final = (
+    "a round of training changed no weight; check that train returns the new weights, that the optimiser steps the model's parameters, "
+    "and that the learning rate is above 0"
+)
 ELSEWHERE: Final = "this node only evaluates; to leave that to nodes with data, set evaluation.where: federated, or evaluation.by: data_node"
 
 
@@ -76,10 +85,14 @@ class LearnerBackend:
         """Taken before the Learner trains; None on a node that does not run it."""
         self._shared: SharedWeights | None = None
         self._rows: dict[int, int] = {}
+        self._opened: list[str] = []
+        """The weights that a process which has ended asked for."""
         self._data_sets: set[str] = set()
         self._problems: list[str] | None = None
-        self.warnings: list[str] = []
-        """What the user should know although the job goes on, each once."""
+        self.warnings: dict[str, set[int]] = {}
+        """What the user should know although the job goes on -> the slots that it concerns."""
+        self.unfit_slot: int | None = None
+        """The slot to which the preflight's problem belongs, if others here do not have it."""
         self.examples: ExampleSet | None = None
         self.weights = self.layout = ""
         self.seconds: dict[str, float] = {}
@@ -119,19 +132,24 @@ class LearnerBackend:
         if row.engine == "plain":
             return run_plain(self, row, task, inputs, numbers)
         if op == "evaluate":
-            return {}, self._evaluate(inputs["weights"], central=True)["numbers"]
+            return {}, self._defined(self._evaluate(inputs["weights"], central=True)["numbers"], 0)
         slot = int(numbers.get("slot", self._slots.get(task, 0)))
         if op == "evaluate_local":
-            return {}, self._evaluate(inputs["weights"], slot, state=inputs.get("own"))["numbers"]
+            return {}, self._defined(self._evaluate(inputs["weights"], slot, state=inputs.get("own"))["numbers"], slot)
         if op != "train":
             raise OpError(f"a Learner cannot run the op {op}")
+        if not self._section.flower and not self.count_rows(slot):
+            return {"weights": Arrays({name: array.copy() for name, array in inputs["weights"].items()})}, {"examples": 0.0}
         answer, outputs = self._train(
             inputs["weights"], inputs.get("own") or Arrays(), slot, int(numbers["round"]), mechanism=inputs.get("mechanism")
         )
+        examples = answer["examples"] if "examples" in answer else self.count_rows(slot)
+        if examples and not self.job.privacy.dp and self._is_unchanged(outputs["weights"], inputs["weights"]):
+            self._warn(UNCHANGED, slot)
         scaled = {"norm": self._scale(outputs["weights"], inputs["weights"], float(numbers["gain"]))} if "gain" in numbers else {}
         if self._rounds_to_grid:
             on_grid(outputs["weights"])
-        return outputs, {**answer["numbers"], "examples": float(answer.get("examples") or self.count_rows(slot)), **scaled}
+        return outputs, {**self._defined(answer["numbers"], slot), "examples": float(examples), **scaled}
 
     def encode(self, value: Arrays) -> bytearray | memoryview:
         return value.encode()
@@ -207,17 +225,26 @@ class LearnerBackend:
             self._process = LearnerProcess(self._section, **self._options, **facts, secret_seeds=bool(job.privacy.secret_seeds))
         answer = self._process.call(name, groups, slots=max(1, self._roster_size), **values)
         for warning in self._process.warnings:
-            self._warn(warning)
+            self._warn(warning, values.get("slot", 0))
         return answer
 
-    def _warn(self, text: str) -> None:
-        if text not in self.warnings and len(self.warnings) < MAX_WARNINGS:
-            self.warnings.append(text)
+    def _warn(self, text: str, slot: int = 0) -> None:
+        """Replace `warnings` instead of changing it, because the worker reads it on another thread."""
+        if sum(slot in slots for slots in self.warnings.values()) < MAX_WARNINGS:
+            self.warnings = self.warnings | {text: {slot, *self.warnings.get(text, ())}}
+
+    def _defined(self, numbers: Mapping[str, float], slot: int) -> dict[str, float]:
+        """Leave out the metrics that have no value on this node, so that the mean is that of the others."""
+        if undefined := [name for name, value in numbers.items() if math.isnan(value)]:
+            self._warn(f"{listed(sorted(undefined), 4)}: not a finite number in some rounds, so this node is left out of the mean there", slot)
+        return {name: value for name, value in numbers.items() if name not in undefined}
 
     def _describe(self, slot: int = 0, central: bool = False, count: bool = False) -> None:
         """Build an instance. The first one gives the first weights. count: also of a Flower client, which must train to tell its examples."""
         count = count or not (central or self._section.flower)
-        answer, groups = self._call("describe", slot=slot, central=central, count=count, first=self._first is None)
+        answer, groups = self._call(
+            "describe", slot=slot, central=central, count=count, first=self._first is None, per_row=bool(self.job.privacy.per_row)
+        )
         if count:
             self._rows[slot] = answer["examples"]
         if self._first is None:
@@ -275,6 +302,7 @@ class LearnerBackend:
             require_fit(groups["weights"], model)
         except OpError as error:
             hint = "the training has diverged" if "NaN" in str(error) else "keep the names, shapes and dtypes of initial_weights"
+            hint += f". {GROWING}" if _has_grown(groups["weights"], model) else ""
             raise OpError(public(f"train returned weights in which {error}; {hint}")) from None
         if not trial_s:
             beside = returned_beside(beside, groups.get("extras", {}))
@@ -285,6 +313,11 @@ class LearnerBackend:
         groups = {"weights": self._ordered(weights), "state": state or Arrays()}
         request = "count_correct" if self.job.privacy.dp and not central else "evaluate"
         return self._call(request, groups, slot=slot, central=central, trial_s=trial_s)[0]
+
+    def _is_unchanged(self, weights: Arrays, start: Arrays) -> bool:
+        """Running statistics change without any training, so they do not count. What goes back to a Strategy does."""
+        buffers = frozenset(self.shared.buffers if self.job.strategy is UNSET else ())
+        return all(np.array_equal(array, start[name]) for name, array in weights.items() if name in start and name not in buffers)
 
     def _scale(self, weights: Arrays, start: Arrays, gain: float) -> float:
         """Multiply the update by `gain`, in place; returns its norm before that."""
@@ -306,26 +339,73 @@ class LearnerBackend:
 
     def _inspect(self) -> None:
         slots, state_bytes = sorted(set(self._slots.values())), 0
-        for slot in slots:
-            self._describe(slot)
+        self._describe_all(slots)
+        training = [slot for slot in slots if self._rows.get(slot, 1)]  # a Flower client has not told its examples yet
+        for slot in sorted({*slots} - {*training}):
+            self._leave_out(slot, alone=not training)
         if slots and self.job.privacy.dp:
             self._privacy(slots[0])
             if self.shared.buffers:
                 raise OpError(
                     f"privacy.dp: the buffer {self.shared.buffers[0]} would get no noise; use GroupNorm in place of BatchNorm, or do not share it"
                 )
-        if slots and self._trial:
-            state_bytes = self._try_training(slots[0])
+        if training and self._trial:
+            state_bytes = self._try_training(training[0])
             if self.job.privacy.dp:
                 self.data_sets(slots[0])  # also those that only training asks for
             if self.job.evaluation.where == "federated":
-                self._try_evaluation("evaluate_local", slots[0], central=False)
-            self._forget_trial(slots)
+                self._try_evaluation("evaluate_local", training[0], central=False)
+            self._forget_trial(training)
         if self._evaluates:
             self._inspect_central(alone=not slots)
+        if training and self._trial:
+            self._check_weights_opened(training[0])
         if self._process is not None:
             costs = LearnerCosts(self.seconds.get("train", 0.0), self._process.peak_bytes + STATE_COPIES * state_bytes)
             self.examples = ExampleSet((), rows=dict(self._rows), shared=self.shared, costs=costs)
+
+    def _describe_all(self, slots: Sequence[int]) -> None:
+        for index, slot in enumerate(slots):
+            try:
+                self._describe(slot)
+            except FogError:
+                if index or self._can_describe(slots[1:2]):
+                    self.unfit_slot = slot
+                raise
+
+    def _can_describe(self, slots: Sequence[int]) -> bool:
+        try:
+            for slot in slots:
+                self._describe(slot)
+        except FogError:
+            return False
+        return bool(slots)
+
+    def _leave_out(self, slot: int, alone: bool) -> None:
+        """Let the others train without a node that has no examples. alone: no other slot here has any."""
+        job = self.job
+        if key := "privacy.dp" if job.privacy.dp else "rounds: async" if job.rounds is not None else None:
+            self.unfit_slot = None if alone else slot
+            raise OpError(public(f"num_examples is 0, and `{key}` needs examples on each node; give it data, or leave it out with nodes.select"))
+        self._warn(public("num_examples is 0, so the job trains without this node"), slot)
+
+    def _check_weights_opened(self, slot: int) -> None:
+        """`learner.weights` only delivers a file. Someone who expects the job to start from it must not get a start from scratch."""
+        references = self._section.weight_references
+        opened = {*self._opened, *self._call("opened_weights")[0]["names"]} if references else ()
+        for reference in (each for each in references if local_name(each) not in opened):
+            name = local_name(reference)
+            text = f"learner.weights: the Learner has not opened {reference} with context.weights({name!r})"
+            if self._is_own_result(name):
+                raise OpError(public(f"{text}, so it would start from scratch; to start from that version, write `retrain: {{model: {reference}}}`"))
+            self._warn(public(f"{text}, so the key has had no effect so far"), slot)
+
+    def _is_own_result(self, name: str) -> bool:
+        try:
+            stored = load_weights(name, self._options["weights"] or {}, self._options["env"] or os.environ).arrays
+        except FogError:
+            return False
+        return not self.job.retrain and _layout(stored) == self.layout
 
     def _try_training(self, slot: int) -> int:
         """Returns the bytes of the Learner's state. The strategy runs elsewhere, so a trial that misses its config or extras proves nothing."""
@@ -348,6 +428,7 @@ class LearnerBackend:
     def _forget_trial(self, slots: Sequence[int]) -> None:
         """Build the Learner anew. In a private job its process ends, because a module's globals, such as an optimiser, would outlive the instance."""
         if self._process is not None and (self.job.privacy.dp or self._process.secret_seeds):
+            self._opened = self._call("opened_weights")[0]["names"]
             self.close()
         else:
             self._call("forget", slot=slots[0])
@@ -365,8 +446,18 @@ class LearnerBackend:
     def _try_evaluation(self, op: str, slot: int, central: bool) -> None:
         answer = self._evaluate(self.first_arrays(), slot, central, TRIAL_S)
         self.seconds[op] = answer["seconds"]
-        if "numbers" in answer and not self.job.evaluates_privately and (missing := missing_metrics(self.job, answer["numbers"])):
+        if "numbers" in answer and not self.job.evaluates_privately and (missing := missing_metrics(self.job, _as_defined(answer["numbers"]))):
             raise OpError(public("; ".join(missing)))
+
+
+def _as_defined(numbers: Mapping[str, float]) -> dict[str, float]:
+    """A metric that is undefined for the initial weights is returned all the same."""
+    return {name: 0.0 if math.isnan(value) else value for name, value in numbers.items()}
+
+
+def _has_grown(weights: Mapping[str, Any], start: Arrays) -> bool:
+    """Whether there are more values than before, as in a pickled forest. A changed dtype or name is an ordinary mistake."""
+    return sum(array.size for array in weights.values()) > sum(array.size for array in start.values())
 
 
 def _layout(arrays: Arrays) -> str:
@@ -384,7 +475,7 @@ def _described(first: Arrays, named: Collection[str]) -> SharedWeights:
         raise OpError(public(f"buffers names {unknown[0][:80]!r}, which initial_weights does not return"))
     buffers = {*named, *(name for name, array in first.items() if array.dtype.kind != "f")}
     if not any(array.size for name, array in first.items() if name not in buffers):
-        raise OpError(public("initial_weights returned nothing to train; return at least one array of floats"))
+        raise OpError(public(f"initial_weights returned nothing to train; return at least one array of floats. {GROWING}"))
     _require_finite(first, buffers, "initial_weights")
     dtypes = {name: TYPE_NAMES[array.dtype] for name, array in first.items() if array.dtype != np.float32}
     return SharedWeights(_layout(first), sum(array.size for array in first.values()), first.size_bytes, dtypes, tuple(sorted(buffers)))

@@ -11,7 +11,7 @@ from torch import nn
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler, TensorDataset
 
-from fog_learning.training import torch_learner
+from fog_learning.training import torch_learner, torch_loaders
 from foglearn import Arrays, Context, Count, Round, TorchLearner
 
 ROWS = TensorDataset(torch.linspace(-1, 1, 160).reshape(40, 4).sin(), torch.arange(40) % 4)
@@ -143,12 +143,13 @@ def test_a_trial_trains_on_two_batches_and_counts_the_warm_up_once(monkeypatch: 
             return 40
 
         def train_model(self, loader: Any, round: Round) -> Any:
-            assert (len(loader), loader.batch_size) == (2, 8)
+            assert loader.batch_size == 8
             return train(self.model, loader, torch.optim.SGD(self.model.parameters(), 0.1))
 
     for one in (learner(), Streaming(Context(), Net(), DataLoader(Stream(), 8))):
         # on this clock the first of the five batches takes 6 seconds, and each other takes 1
-        monkeypatch.setattr(torch_learner, "perf_counter", lambda model=one.model: model.cache.item() + 5 * (model.cache.item() > 0))
+        for module in (torch_learner, torch_loaders):
+            monkeypatch.setattr(module, "perf_counter", lambda model=one.model: model.cache.item() + 5 * (model.cache.item() > 0))
         round = Round(trial=True)
         assert run(one, one.initial_weights(), round)["norm.num_batches_tracked"] == 2 and round.fraction == 7 / 10
 

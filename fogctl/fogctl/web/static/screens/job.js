@@ -136,6 +136,7 @@ export function Job({ name }) {
       ${!status.serving && html`<progress aria-label="Rounds" value=${status.round / (status.rounds || 1)} />`}
     </div>
     ${status.problems.slice(0, 10).map((problem) => notice(problem))}
+    ${status.warnings?.slice(0, 10).map((warning) => notice(warning))}
     ${status.serving ? html`<${Serving} status=${status} />` : training(status)}
     <${Card} name="Log" tools=${readsWorkerLogs() && select("Whose log", node, setNode, logs)}>
       ${node ? html`<${WorkerLog} job=${name} node=${node} />` : html`<${JobLog} job=${name} />`}

@@ -1,0 +1,89 @@
+"""Compares the model, optimiser, scheduler and loader of a TorchLearner, which torch never does. Also runs in the user's environment."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from inspect import Parameter, signature
+from typing import Any
+
+from torch import nn, optim
+
+from fog_common.disclosure import public
+from fog_common.errors import ConfigError
+from fog_learning.training.job_warnings import warn
+
+
+def unoptimised_parameters(model: nn.Module, stateful: Collection[Any]) -> list[str]:
+    """Return the model's trainable parameters that no optimiser holds; none if there is no optimiser.
+
+    Args:
+        model: The module whose parameters the nodes share.
+        stateful: Optimisers, schedulers and extras. The parameters of a module among them stay on the node by the user's choice.
+
+    Raises:
+        ConfigError: An optimiser trains a parameter that would be neither shared nor kept.
+    """
+    optimisers = [each for each in stateful if hasattr(each, "param_groups")]
+    optimised = {id(each): each for optimiser in optimisers for each in _parameters(optimiser)}
+    known = {id(each) for module in (model, *stateful) if isinstance(module, nn.Module) for each in module.parameters()}
+    missing = [name for name, each in model.named_parameters() if optimisers and each.requires_grad and id(each) not in optimised]
+    if outside := [each for key, each in optimised.items() if each.requires_grad and key not in known]:
+        found = f"the optimiser holds parameters that are not the model's (shapes {some_of([str(tuple(each.shape)) for each in outside])})"
+        if missing:
+            raise ConfigError(
+                public(f"{found}, and lacks {some_of(missing)}; build the optimiser after you have replaced layers or copied the model")
+            )
+        raise ConfigError(
+            public(
+                f"{found}, so they would be neither averaged nor in the result; make their module an attribute of the model, "
+                "or keep it on each node with extras={NAME: module} and keep_state=True"
+            )
+        )
+    return missing
+
+
+def _parameters(optimiser: Any) -> Iterable[Any]:
+    return (parameter for group in optimiser.param_groups for parameter in group["params"])
+
+
+def check_scheduler(scheduler: Any, model: nn.Module) -> None:
+    """Warn if the scheduler belongs to an optimiser of other parameters."""
+    if hasattr(optimiser := getattr(scheduler, "optimizer", None), "param_groups") and {*map(id, model.parameters())}.isdisjoint(
+        map(id, _parameters(optimiser))
+    ):
+        warn(public("the scheduler belongs to an optimiser that has no parameter of the model; build it after the optimiser that trains"))
+
+
+def check_loop(optimizer: Any, scheduler: Any, *, private: bool) -> None:
+    """Raise ConfigError if the loop of `loss=` cannot step these. private: the loop runs DP-SGD, which reveals no loss."""
+    for what, stepped in (("optimiser", optimizer), ("scheduler", scheduler)):
+        needs = [] if stepped is None else required_arguments(stepped.step)
+        if not needs:
+            continue
+        name = f"the {what} {type(stepped).__name__}"
+        takes_loss = needs == ["closure"] or (isinstance(stepped, optim.lr_scheduler.ReduceLROnPlateau) and stepped.mode == "min")
+        if private:
+            raise ConfigError(f"privacy.dp: {name} needs `{needs[0]}` for its step, which DP-SGD does not reveal; use another {what}")
+        if not takes_loss:
+            raise ConfigError(public(f"{name} needs `{needs[0]}` for its step, which the loop of loss= does not have; pass train=FUNCTION instead"))
+
+
+def check_schedule(scheduler: Any, rounds: int, *, keep_state: bool) -> None:
+    """Warn if one step at the end of each round, which is what the loop of `loss=` takes, cannot be what the schedule was made for."""
+    name = type(scheduler).__name__
+    planned = getattr(scheduler, "total_steps", 0) or getattr(scheduler, "total_size", 0) or 0  # of OneCycleLR and CyclicLR
+    if not keep_state and rounds > 1:
+        warn(public(f"the scheduler {name} is reset in every round, so the learning rate never changes; pass keep_state=True"))
+    elif planned > 2 * rounds:
+        warn(public(f"the scheduler {name} is made for {planned:g} steps, but with loss= it takes one in each round; pass train=FUNCTION instead"))
+
+
+def required_arguments(step: Any) -> list[str]:
+    """Return the arguments without which an optimiser's or a scheduler's `step` cannot be called."""
+    parameters = signature(step).parameters.values()
+    named = [each for each in parameters if each.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)]
+    return [each.name for each in named if each.default is Parameter.empty and each.name != "self"]  # a scheduler wraps the unbound step
+
+
+def some_of(names: Sequence[str]) -> str:
+    return ", ".join(names[:4]) + (f" and {len(names) - 4} more" if len(names) > 4 else "")

@@ -1,0 +1,121 @@
+"""Counts, seeds and shortens the loaders of a TorchLearner. Also runs in the user's environment."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from time import perf_counter
+from typing import Any, Final
+
+import torch
+from torch.utils.data import BatchSampler, DataLoader
+
+from fog_common.disclosure import public
+from fog_common.errors import ConfigError
+from fog_learning.training.job_warnings import warn
+
+TRIAL_BATCHES: Final = 2
+MAX_COUNTED_BATCHES: Final = 1_000_000
+"""A batch sampler without a length that gives more is taken to be endless."""
+
+
+def count_examples(loader: Any) -> int | None:
+    """Return the number of examples in one pass, or None if it cannot be told without loading them."""
+    if isinstance(loader, list | tuple):
+        return sum(len(_first_tensor(batch)) for batch in loader)
+    sampler = getattr(loader, "sampler", None)
+    if isinstance(sampler, BatchSampler):  # its length counts batches
+        return _count_indices(sampler)
+    if isinstance(loader, DataLoader) and loader.batch_size is None and loader.batch_sampler is not None:
+        return _count_indices(loader.batch_sampler)
+    counts = (length(part) for part in (sampler, getattr(loader, "dataset", None)))
+    return next((count for count in counts if count is not None), None)
+
+
+def _count_indices(batches: Any) -> int | None:
+    if type(batches).__iter__ is BatchSampler.__iter__ and (count := length(batches.sampler)) is not None:
+        return count
+    if hasattr(batches, "sample_rate") and hasattr(batches, "num_samples"):  # Opacus draws batches of random sizes from so many rows
+        return int(batches.num_samples)
+    if isinstance(batches, Iterator):  # counting would use it up
+        return None
+    sizes = [len(batch) for batch in islice(batches, length(batches) or MAX_COUNTED_BATCHES)]
+    return sum(sizes) if len(sizes) < MAX_COUNTED_BATCHES else None
+
+
+def refuse_dropped(loader: Any, examples: int) -> None:
+    """Raise ConfigError if a loader without a batch has examples."""
+    if examples:
+        size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
+        cause = f", since it drops the last batch if that has fewer than {size}; set drop_last=False, or lower batch_size" if size else ""
+        raise ConfigError(public(f"train_loader gives no batch of its {examples} examples{cause}"))
+
+
+def check_count(loader: Any, examples: int, first_batch: Any) -> None:
+    """Warn if the loader's batches hold far more or fewer examples than were counted, going by the first."""
+    batches, sizes = length(loader), {len(each) if getattr(each, "ndim", 0) else 0 for each in _parts(first_batch)}
+    if isinstance(loader, DataLoader) and loader.batch_size:  # its collate function may return anything
+        sizes = {loader.batch_size}
+    elif isinstance(loader, list | tuple) or getattr(loader, "batch_sampler", None) is not None or len(_parts(first_batch)) < 2:
+        return  # its batches may differ in size, or a single tensor's first axis may be any
+    if not batches or len(sizes) != 1 or not (size := sizes.pop()):
+        return
+    if not (batches - 1) * size / 2 <= examples <= batches * size * 2:
+        warn(
+            f"{examples} examples are counted, which is this node's weight in the average, but train_loader gives {batches} batches of {size}; "
+            "write the method count_examples in a subclass of TorchLearner"
+        )
+
+
+def _parts(batch: Any) -> list[Any]:
+    return list(batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, list | tuple) else [batch])
+
+
+def _first_tensor(batch: Any) -> Any:
+    while isinstance(batch, Mapping | list | tuple):
+        batch = _parts(batch)[0]
+    return batch
+
+
+class FirstBatches:
+    """A loader whose every pass ends after TRIAL_BATCHES batches. Its length, items and attributes are those of the whole loader."""
+
+    def __init__(self, loader: Any, batches: float, examples: int) -> None:
+        self._loader, self._skipped, self._examples = loader, batches - TRIAL_BATCHES, examples
+        self.skipped_s = 0.0
+        """How long the other batches would have taken, going by the last one: the first also pays for warming up."""
+
+    def __iter__(self) -> Iterator[Any]:
+        began = ended = perf_counter()
+        for index, batch in enumerate(islice(self._loader, TRIAL_BATCHES)):
+            if index == 0:
+                check_count(self._loader, self._examples, batch)
+            yield batch
+            began, ended = ended, perf_counter()
+        self.skipped_s += (ended - began) * self._skipped
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __getitem__(self, index: Any) -> Any:
+        return self._loader[index]
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+
+def length(sized: Any) -> int | None:
+    try:
+        return len(sized)
+    except TypeError:
+        return None
+
+
+def reseeded(loader: Any) -> Any:
+    """Make the random numbers that a DataLoader carries from pass to pass follow from this call's seed."""
+    for owner in (loader, getattr(loader, "sampler", None), getattr(getattr(loader, "batch_sampler", None), "sampler", None)):
+        if isinstance(generator := getattr(owner, "generator", None), torch.Generator):
+            generator.manual_seed(torch.initial_seed())
+    if getattr(loader, "persistent_workers", False):
+        loader._iterator = None  # workers are seeded only when they start
+    return loader

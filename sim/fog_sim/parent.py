@@ -1,0 +1,46 @@
+"""The version from which a simulated job starts. A simulated fleet has an empty registry, so a file stands for it."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from msgspec import UNSET, Struct
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.inputs import Inputs
+from fog_learning.core.model_card import read_card
+from fog_learning.job.weights import local_name
+from fog_learning.training.backends.base_weights import places
+from fog_sim.coordinator import SimCoordinator
+
+
+class Parent(Struct, frozen=True):
+    name: str
+    file: Path
+    card: ModelCard
+
+    @classmethod
+    def find(cls, reference: str) -> Parent:
+        """Read $FOGLEARN_DATA/NAME.safetensors for `NAME:N`. Raises ConfigError if it is missing, or is not the result of a job."""
+        name = local_name(reference)
+        if (file := next((place for place in places(name, {}, os.environ) if place.is_file()), None)) is None:
+            raise ConfigError(
+                f"retrain.model: a simulation has no registry, so {reference} means $FOGLEARN_DATA/{name}.safetensors, which is missing; "
+                f"put the result there, with `fogctl sim --out` or `fogctl model pull {reference}`"
+            )
+        return cls(name, file, read_card(str(file), file.read_bytes())[0])
+
+    @property
+    def weight_files(self) -> dict[str, str]:
+        """Return what an agent's `weights:` would say."""
+        return {self.name: str(self.file)}
+
+    @property
+    def inputs(self) -> Inputs | None:
+        return None if self.card.inputs is None else replace(self.card.inputs, frozen=UNSET)
+
+    def register(self, coordinator: SimCoordinator) -> None:
+        coordinator.add_model(self.name, self.file.read_bytes(), card=self.card, exports={})

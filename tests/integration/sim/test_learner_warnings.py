@@ -1,0 +1,112 @@
+"""What is odd on one node stops no job, and the command that trains says so."""
+
+import json
+
+import pytest
+import yaml
+
+import foglearn
+from fog_agent.worker import hosting
+from fog_common.disclosure import public
+from fog_common.errors import ConfigError
+from fog_coordinator.state.job_warnings import MAX_PER_NODE
+from fog_learning.core.job_reader import job_from
+from fog_sim.costs import torch_backend
+from fog_sim.links import PRESETS
+from fog_sim.local import run_local
+from fog_sim.world import Simulation
+from support.cli import run
+from support.learner_jobs import learner_spec
+
+FEDERATED = {"evaluation": {"where": "federated"}}
+TREE = {"topology": {"layers": [{"size": 2}]}}
+SECURE = {"privacy": {"secure_aggregation": True}}
+QUANTISED = {"compression": {"up": {"quantize": 8}}}
+
+
+def uneven(how, slots=(1,), metrics=None, **job):
+    section = {"arguments": {"how": how, "slots": list(slots)}, "metrics": metrics or {"mae": "min"}}
+    return learner_spec("uneven:Uneven", section, **FEDERATED | job)
+
+
+def simulated(spec, nodes=4):
+    world = Simulation(nodes, PRESETS["lan"], torch_backend)
+    return world.run(world.submit(spec), 3600.0)
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {},
+        QUANTISED,
+        SECURE,
+        {"aggregation": "median", "participation": {"count": 3, "by": "importance"}},
+        {"method": {"name": "fog", "mode": "vertical"}, **TREE},
+        {"method": {"name": "fog", "mode": "d2d"}, **TREE, **QUANTISED},
+        {"method": {"name": "gossip"}},
+    ],
+    ids=str,
+)
+def test_the_others_train_without_a_node_that_has_no_examples(keys):
+    status = simulated(uneven("empty", train={"rounds": 12}, **keys), nodes=5)
+    assert (status["state"], status["problems"]) == ("finished", []), status["line"]
+    assert status["warnings"] == ["node-2: num_examples is 0, so the job trains without this node"]
+    assert status["history"][-1]["mae"] < 0.3  # the first weights have about 3
+
+
+@pytest.mark.parametrize(
+    ("spec", "said"),
+    [
+        (uneven("empty", range(4)), "num_examples is 0 on every node"),
+        (uneven("empty", rounds={"mode": "async", "buffer": 2}), "node-2: num_examples is 0, and `rounds: async` needs"),
+        (uneven("unreadable"), "node-2: uneven:Uneven raised ValueError"),
+        (uneven("unreadable", [0]), "node-1: uneven:Uneven raised ValueError"),
+    ],
+)
+def test_a_refusal_names_only_the_nodes_that_it_concerns(spec, said):
+    (problem,) = simulated(spec)["problems"]
+    assert problem.startswith(said)
+
+
+@pytest.mark.parametrize("keys", [{}, SECURE, {"method": {"name": "fog", "mode": "vertical"}, **TREE}, {"method": {"name": "gossip"}}], ids=str)
+def test_a_metric_that_is_undefined_on_one_node_is_the_mean_of_the_others(keys):
+    status = simulated(uneven("undefined", [0], {"val/auc": "max"}, **keys))
+    assert (status["state"], status["problems"]) == ("finished", []), status["line"]
+    assert [status["history"][-1][name] for name in ("val_auc", "train_grad_norm")] == pytest.approx([0.75, 2.0], abs=1e-3)
+    assert sorted(text.split(": ")[:2] for text in status["warnings"]) == [["node-1", "train_grad_norm"], ["node-1", "val_auc"]]
+
+
+@pytest.mark.parametrize("options", [[], ["--local"], ["--seeds", "2"]], ids=str)
+def test_sim_says_once_that_the_last_round_changed_no_weight(tmp_path, capsys, options):
+    (file := tmp_path / "job.yaml").write_text(yaml.safe_dump(uneven("idle", [0, 1])))
+    _, out, error = run(capsys, "sim", str(file), "--nodes", "3", "--json", *options)
+    assert error.count("warning: node-1, node-2: a round of training changed no weight") == 1
+    assert "warnings" in (data := json.loads(out)).get("runs", [data])[0]
+
+
+def test_python_warns_too():
+    with pytest.warns(UserWarning, match="node-2: num_examples is 0"):
+        ended = foglearn.simulate(uneven("empty"), 2, local=True)
+    assert ended.result().warnings == ended.status.warnings != ()
+
+
+def test_a_private_job_shows_only_the_warnings_that_are_public(monkeypatch):
+    monkeypatch.setattr(hosting, "warnings_of", lambda *_: ["a row is odd", public("the code is odd")])
+    private = {"privacy": {"dp": {"epsilon": 50, "clip": 1.0, "unit": "node"}}, "evaluation": {"where": "none"}}
+    status = simulated({"name": "own", "method": {"name": "fedavg"}, "model": {"name": "linear"}, "train": {"rounds": 1}, **private})
+    assert [text.partition(": ")[2] for text in status["warnings"]] == ["the code is odd"]
+
+
+def test_one_node_cannot_crowd_out_the_warnings_of_others(monkeypatch):
+    def warnings_of(backend, setup, job):
+        return [f"\x1b[2J{letter * 5000}" for letter in "abcdefghijkl"] if setup.node == "node-1" else ["a real one"]
+
+    monkeypatch.setattr(hosting, "warnings_of", warnings_of)
+    warnings = simulated(uneven(""))["warnings"]
+    assert len(warnings) == MAX_PER_NODE + 1
+    assert all(text.isprintable() and len(text) < 1100 for text in warnings)
+
+
+def test_a_model_that_grows_is_told_that_it_cannot_be_federated():
+    with pytest.raises(ConfigError, match=r"random forests.*cannot be federated"):
+        run_local(job_from(uneven("grows", [0])), 2)

@@ -1,0 +1,226 @@
+"""TorchLearner compares model, optimiser and loader, and its trial stops no code that works on the real loader."""
+
+import copy
+import random
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.optim import SGD, lr_scheduler
+from torch.utils.data import BatchSampler, DataLoader, SubsetRandomSampler, TensorDataset
+
+from fog_common.errors import ConfigError
+from fog_learning.training.job_warnings import take_warnings
+from foglearn import Context, Round, TorchLearner
+
+X = torch.linspace(-3, 3, 400).reshape(100, 4).sin()
+ROWS = TensorDataset(X, (X[:, 0] > 0).long())
+
+
+@pytest.fixture(autouse=True)
+def without_earlier_warnings():
+    take_warnings()
+
+
+def network():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(4, 3), nn.Linear(3, 2))
+
+
+def learner(model=None, loader=None, **options):
+    model = network() if model is None else model
+    loop = {} if "train" in options else {"loss": nn.CrossEntropyLoss()}
+    options = {"optimizer": SGD(model.parameters(), 0.1), **loop, **options}
+    return TorchLearner(Context(), model, DataLoader(ROWS, 5) if loader is None else loader, **options)
+
+
+def trained(one, round=None):
+    return one.train(one.initial_weights(), round or Round(total=3))
+
+
+def step(model, optimizer, batch):
+    optimizer.zero_grad()
+    (loss := nn.functional.cross_entropy(model(batch[0]), batch[1])).backward()
+    optimizer.step()
+    return loss.item()
+
+
+class CentreLoss(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.centres = nn.Parameter(torch.eye(2))
+
+    def forward(self, features, labels):
+        return nn.functional.cross_entropy(features @ self.centres, labels)
+
+
+def test_parameters_of_the_loss_are_refused_unless_they_are_kept_on_the_node():
+    model, loss = network(), CentreLoss()
+    options = {"loss": loss, "optimizer": SGD([*model.parameters(), *loss.parameters()], 0.1)}
+    one = learner(model, **options)
+    with pytest.raises(ConfigError, match=r"not the model's \(shapes \(2, 2\)\).*attribute of the model.*extras="):
+        trained(one)
+    assert one.module(one.initial_weights()) is model  # a result of such code still loads
+    trained(learner(model, **options, extras={"loss": loss}, keep_state=True), round := Round())
+    assert not torch.equal(loss.centres, torch.eye(2))
+    assert any(np.array_equal(array, loss.centres.detach()) for array in round.state.values())
+
+
+def test_an_optimiser_from_before_the_head_was_replaced_is_refused():
+    model = network()
+    optimizer = SGD(model.parameters(), 0.1)
+    model[1] = nn.Linear(3, 5)
+    with pytest.raises(ConfigError, match=r"lacks 1\.weight, 1\.bias; build the optimiser after"):
+        trained(learner(model, optimizer=optimizer))
+
+
+def test_an_optimiser_of_a_copy_is_refused():
+    with pytest.raises(ConfigError, match="copied the model"):
+        trained(learner(model := network(), optimizer=SGD(copy.deepcopy(model).parameters(), 0.1)))
+
+
+def test_parameters_that_nothing_trains_are_named():
+    trained(learner(model := network(), optimizer=SGD(model[1].parameters(), 0.1)))
+    assert [text.partition(",")[0] for text in take_warnings()] == ["the optimiser lacks 0.weight"]
+
+
+def test_a_second_optimiser_of_the_users_own_is_no_reason_to_warn():
+    def train(model, loader, optimizer):
+        step(model, SGD(model[0].parameters(), 0.1), next(iter(loader)))
+
+    trained(learner(model := network(), optimizer=SGD(model[1].parameters(), 0.1), train=train))
+    assert take_warnings() == []
+
+
+def test_a_loader_without_a_batch_is_refused():
+    with pytest.raises(ConfigError, match=r"no batch of its 100 examples.*drop_last=False"):
+        trained(learner(loader=DataLoader(ROWS, 128, drop_last=True)))
+
+
+class Buckets:
+    def __iter__(self):
+        return iter([range(7), range(7, 30)])
+
+
+@pytest.mark.parametrize("batches", [BatchSampler(SubsetRandomSampler(range(30)), 20, False), Buckets(), [range(10), range(10, 30)]], ids=type)
+def test_the_rows_that_a_batch_sampler_chooses_are_counted(batches):
+    assert learner(loader=DataLoader(ROWS, batch_sampler=batches)).num_examples() == 30
+
+
+def test_a_batch_sampler_that_counting_would_use_up_is_refused():
+    with pytest.raises(TypeError, match="cannot count the examples"):
+        learner(loader=DataLoader(ROWS, batch_sampler=iter(Buckets()))).num_examples()
+
+
+class Part:
+    """Gives a tenth of its data set."""
+
+    dataset = ROWS
+
+    def __len__(self):
+        return 5
+
+    def __iter__(self):
+        return (ROWS[at : at + 2] for at in range(0, 10, 2))
+
+
+@pytest.mark.parametrize(
+    ("loader", "said"),
+    [
+        (Part(), "100 examples are counted"),
+        (DataLoader([ROWS[at : at + 10] for at in range(0, 100, 10)], batch_size=None), "10 examples are counted"),
+        (DataLoader(ROWS, 33), None),
+        ([ROWS[:1], ROWS[1:2], ROWS[2:]], None),
+    ],
+)
+def test_a_count_that_the_batches_contradict_is_reported(loader, said):
+    trained(learner(loader=loader), Round(trial=True))
+    assert [text.partition(",")[0] for text in take_warnings()] == ([said] if said else [])
+
+
+def progress_line(model, loader, optimizer):
+    return [step(model, optimizer, batch) for at, batch in enumerate(loader) if at % (len(loader) // 10) == 0][-1]
+
+
+def by_index(model, batches, optimizer):
+    return sum(step(model, optimizer, batches[at]) for at in range(len(batches)))
+
+
+def by_next(model, loader, optimizer):
+    batches = iter(loader)
+    return sum(step(model, optimizer, next(batches)) for _ in range(len(loader)))
+
+
+def shuffled(model, batches, optimizer):
+    random.shuffle(batches)
+    return step(model, optimizer, batches[0])
+
+
+def every_tenth(model, loader, optimizer):
+    return [step(model, optimizer, batch) for batch in loader][9::10][-1]
+
+
+@pytest.mark.parametrize("train", [progress_line, by_index, by_next, shuffled, every_tenth])
+def test_code_that_works_on_its_loader_passes_the_trial(train):
+    _, metrics = trained(learner(loader=list(DataLoader(ROWS, 5)), train=train), Round(trial=True))
+    assert metrics["loss"] > 0
+
+
+def test_the_trial_reports_an_error_that_the_real_loader_gives_too():
+    with pytest.raises(IndexError, match="20 batches"):
+        trained(learner(train=lambda model, loader, optimizer: _fail(len([*loader]))), Round(trial=True))
+
+
+def _fail(batches):
+    raise IndexError(f"{batches} batches")
+
+
+def test_a_trial_leaves_no_trace_in_a_global_model_and_optimiser():
+    def parts():
+        optimizer = SGD((model := network()).parameters(), 0.1, momentum=0.9)
+        return {"model": model, "optimizer": optimizer, "scheduler": lr_scheduler.StepLR(optimizer, 1)}
+
+    used = parts()
+    trained(learner(**used), Round(trial=True))
+    assert trained(learner(**used))[0]["0.weight"].tolist() == trained(learner(**parts()))[0]["0.weight"].tolist()
+
+
+def scheduled(make, **options):
+    optimizer = SGD((model := network()).parameters(), 0.1)
+    return learner(model, optimizer=optimizer, scheduler=make(optimizer), **options)
+
+
+def test_the_loop_gives_a_plateau_scheduler_the_mean_loss():
+    one, state = scheduled(lambda optimizer: lr_scheduler.ReduceLROnPlateau(optimizer, patience=0), keep_state=True), {}
+    losses = [trained(one, Round(number, 2, state=state))[1]["loss"] for number in (1, 2)]  # from the same weights, so no better
+    assert one.scheduler.best == losses[0]
+    assert one.optimizer.param_groups[0]["lr"] == pytest.approx(0.01)
+    assert take_warnings() == []
+
+
+def test_the_loop_gives_an_optimiser_its_closure():
+    one = learner(model := network(), DataLoader(ROWS, 100), optimizer=torch.optim.LBFGS(model.parameters(), 0.5, max_iter=5))
+    weights, first = trained(one)
+    assert one.train(weights, Round())[1]["loss"] < first["loss"] / 2
+
+
+def test_a_scheduler_that_the_loop_cannot_step_is_refused():
+    with pytest.raises(ConfigError, match=r"ReduceLROnPlateau needs `metrics`.*pass train="):
+        trained(scheduled(lambda optimizer: lr_scheduler.ReduceLROnPlateau(optimizer, "max")))
+    with pytest.raises(ConfigError, match=r"privacy\.dp: the scheduler ReduceLROnPlateau"):
+        scheduled(lr_scheduler.ReduceLROnPlateau).check_setup(private=True)
+
+
+@pytest.mark.parametrize(
+    ("make", "keep_state", "said"),
+    [
+        (lambda optimizer: lr_scheduler.StepLR(optimizer, 1), False, "pass keep_state=True"),
+        (lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=60), True, "made for 60 steps"),
+        (lambda optimizer: lr_scheduler.StepLR(SGD(network().parameters(), 0.1), 1), True, "has no parameter of the model"),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:Detected call of")
+def test_a_schedule_without_its_effect_is_reported(make, keep_state, said):
+    trained(scheduled(make, keep_state=keep_state))
+    assert [said in text for text in take_warnings()] == [True]
