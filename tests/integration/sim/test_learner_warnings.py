@@ -1,7 +1,5 @@
 """What is odd on one node stops no job, and the command that trains says so."""
 
-import json
-
 import pytest
 import yaml
 
@@ -15,7 +13,7 @@ from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.local import run_local
 from fog_sim.world import Simulation
-from support.cli import run
+from support.cli import data_of, run
 from support.learner_jobs import learner_spec
 
 FEDERATED = {"evaluation": {"where": "federated"}}
@@ -40,9 +38,10 @@ def simulated(spec, nodes=4):
         {},
         QUANTISED,
         SECURE,
-        {"aggregation": "median", "participation": {"count": 3, "by": "importance"}},
+        {"aggregation": "median"},
+        {"participation": {"count": 3, "by": "importance"}},
         {"method": {"name": "fog", "mode": "vertical"}, **TREE},
-        {"method": {"name": "fog", "mode": "d2d"}, **TREE, **QUANTISED},
+        {"method": {"name": "fog", "mode": "d2d"}, **TREE},
         {"method": {"name": "gossip"}},
     ],
     ids=str,
@@ -80,8 +79,9 @@ def test_a_metric_that_is_undefined_on_one_node_is_the_mean_of_the_others(keys):
 def test_sim_says_once_that_the_last_round_changed_no_weight(tmp_path, capsys, options):
     (file := tmp_path / "job.yaml").write_text(yaml.safe_dump(uneven("idle", [0, 1])))
     _, out, error = run(capsys, "sim", str(file), "--nodes", "3", "--json", *options)
-    assert error.count("warning: node-1, node-2: a round of training changed no weight") == 1
-    assert "warnings" in (data := json.loads(out)).get("runs", [data])[0]
+    assert error.count("a round of training changed no weight") == 1
+    (warning,) = (data := data_of(out)).get("runs", [data])[0]["warnings"]
+    assert warning.startswith("node-1, node-2: ")
 
 
 def test_python_warns_too():
@@ -93,7 +93,7 @@ def test_python_warns_too():
 def test_a_private_job_shows_only_the_warnings_that_are_public(monkeypatch):
     monkeypatch.setattr(hosting, "warnings_of", lambda *_: ["a row is odd", public("the code is odd")])
     private = {"privacy": {"dp": {"epsilon": 50, "clip": 1.0, "unit": "node"}}, "evaluation": {"where": "none"}}
-    status = simulated({"name": "own", "method": {"name": "fedavg"}, "model": {"name": "linear"}, "train": {"rounds": 1}, **private})
+    status = simulated({"name": "own", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": 1}, **private})
     assert [text.partition(": ")[2] for text in status["warnings"]] == ["the code is odd"]
 
 

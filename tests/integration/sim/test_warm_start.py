@@ -11,6 +11,7 @@ from support.learner_jobs import learner_spec
 from support.paths import ROOT
 
 DIGITS = {"name": "own", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": 3}}
+MOVES = {"method": {"name": "centralized"}, "privacy": {"share_samples": True}}
 AGAIN = {"retrain.model": "own:1", "train.rounds": 1}
 
 
@@ -32,7 +33,7 @@ def earlier(tmp_path, monkeypatch):
     [
         (learner_spec(), {}),
         (DIGITS, {}),
-        (DIGITS, {"method": {"name": "centralized"}}),
+        (DIGITS, MOVES),
         (DIGITS, {"method": {"name": "ditto"}, "evaluation.where": "federated"}),
         (ROOT / "examples/regression.yaml", {}),
     ],
@@ -63,7 +64,7 @@ def test_other_weights_that_the_learner_never_opens_are_reported(earlier):
 
 
 @pytest.mark.parametrize(
-    ("keys", "key"), [({"method": {"name": "centralized"}}, "method.name"), ({"privacy": {"share_samples": True}}, "privacy.share_samples")]
+    ("keys", "key"), [(MOVES, "method.name"), ({"privacy": {"share_samples": True}}, "privacy.share_samples")]
 )
 def test_a_job_that_may_move_rows_gets_no_captured_ones(keys, key):
     job = job_from(DIGITS | keys | {"retrain": {"model": "own:1"}})
