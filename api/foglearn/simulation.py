@@ -25,6 +25,7 @@ from fog_learning.job.weights import with_local_weights
 from fog_learning.models import is_allowed
 from fog_learning.models.groups import check_fleet, model_sections
 from fog_learning.models.user_code import NOT_SUBMITTED
+from fog_learning.training.terminal import breakpoints_allowed
 from fog_sim import costs
 from fog_sim.faults import load_schedule
 from fog_sim.links import fleet
@@ -145,7 +146,8 @@ def simulate(
         if progress and not local and closed > reporter.last_round and world.coordinator.core is not None:
             reporter.report(world.coordinator.ask(ReadJob(setting.spec["name"], reporter.last_round)))
 
-    world, status, _ = run_simulation(setting, on_progress)
+    with breakpoints_allowed():
+        world, status, _ = run_simulation(setting, on_progress)
     reporter.report(status, final=True)
     project = setting.spec.get("learner", {}).get("project", "")
     bodies, read = simulated_results(world, status.job)

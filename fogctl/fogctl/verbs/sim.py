@@ -18,6 +18,7 @@ from fog_common.privacy.error_bar import metric_names
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.shown import shown
 from fog_learning.job.sections import MAX_NODES
+from fog_learning.training.terminal import breakpoints_allowed
 from fogctl.jobfile import AllowOption, NameOption, SetOption, read_spec
 from fogctl.session import Session, command
 from fogctl.show.output import aligned, duration, figure_text, label, listing, metric_text, size, write_note
@@ -140,11 +141,12 @@ def register(app: typer.Typer) -> None:
         worlds: list[Simulation] = []
         with stoppable(), ProgressView() as view, open(trace, "w", encoding="utf-8") if trace else contextlib.nullcontext() as file:
             show = partial(view.show, spec["name"])
-            results = (
-                [_simulate(setting, show, file, out, worlds.append, lambda text: write_note(f"warning: {text}"))]
-                if seeds == 1
-                else _by_seed(setting, tuple(session.methods()), seeds, parallel, show)
-            )
+            with breakpoints_allowed(view.paused):
+                results = (
+                    [_simulate(setting, show, file, out, worlds.append, lambda text: write_note(f"warning: {text}"))]
+                    if seeds == 1
+                    else _by_seed(setting, tuple(session.methods()), seeds, parallel, show)
+                )
         head = "in one process, without links:" if local else f"simulated, with links {links} at level {level}:"
         if ui:
             _show_page(session, worlds[0], results[0].data, [head, *results[0].lines])

@@ -29,11 +29,12 @@ import numpy as np
 
 from fog_common.disclosure import Problem, as_problem, framed, named_problem_of, problem_of, public, without_values
 from fog_common.errors import FogError
-from fog_common.program.board import unused_gpu
 from fog_common.program.tether import die_with_parent, go_first
 from fog_learning.training import pipe
-from fog_learning.training.job_warnings import take_warnings
+from fog_learning.training.gpu import gpu_problem, uses_gpu
+from fog_learning.training.job_warnings import take_warnings, warn
 from fog_learning.training.learner import Arrays, Context, Learner, Round
+from fog_learning.training.libraries import imported_libraries
 from fog_learning.training.metrics import as_numbers
 from fog_learning.training.pipe import Message
 from fog_learning.training.seeding import noise_uses_global_generators, protect_flower_noise, round_seed, seed_all, seed_from_secret
@@ -239,7 +240,10 @@ class Learners(Code):
         places = {**setup["places"], "weight_files": self._weight_files}
         context = Context(request["slot"], request["slots"], setup["seed"], _device(setup["device"]), request["central"], **places)
         self.doing = setup["reference"]
-        return build_learner(factory, context, setup["arguments"])
+        learner = build_learner(factory, context, setup["arguments"])
+        if _device(setup["device"]) != context.device:  # the factory has imported torch
+            return self._build(factory, request)
+        return learner
 
 
 def build_learner(factory: Callable[..., Any], context: Context, arguments: Mapping[str, Any]) -> Learner:
@@ -266,13 +270,13 @@ def _with_our_loop(learner: Any) -> Any:
 
 
 def _device(wanted: str) -> str:
-    torch = sys.modules.get("torch")
-    cuda = wanted != "cpu" and torch is not None and torch.cuda.is_available()
-    if wanted == "cuda" and torch is not None and not cuda:
-        raise Mistake(public("nodes.device is cuda, but torch finds no CUDA device on this node; use auto or cpu"))
-    if wanted == "auto" and torch is not None and not cuda and (warning := unused_gpu(torch.version.cuda is not None)):
-        sys.stderr.write(f"{warning}\n")
-    return "cuda" if cuda or wanted == "cuda" else "cpu"
+    if (torch := sys.modules.get("torch")) is None:
+        return "cuda" if wanted == "cuda" else "cpu"
+    if (problem := gpu_problem(torch, wanted)) is not None:
+        if wanted == "cuda":
+            raise Mistake(public(problem))
+        warn(public(problem))
+    return "cuda" if uses_gpu(torch, wanted) else "cpu"
 
 
 @contextlib.contextmanager
@@ -414,6 +418,7 @@ def main(open_code: Callable[[Mapping[str, Any]], Code], parent: int, socket_fd:
             if os.getpid() != me:  # the user's code has forked
                 break
             values["warnings"] = [*map(_forms, take_warnings())]
+            values["libraries"] = imported_libraries()
             pipe.send(sock, {**values, **_usage(), "folder": code.folder, "secret_seeds": code.secret_seeds}, groups)
             del groups
     os._exit(0)

@@ -362,7 +362,7 @@ class LearnerBackend:
             self._check_weights_opened(training[0])
         if self._process is not None:
             costs = LearnerCosts(self.seconds.get("train", 0.0), self._process.peak_bytes + STATE_COPIES * state_bytes)
-            self.examples = ExampleSet((), rows=dict(self._rows), shared=self.shared, costs=costs)
+            self.examples = ExampleSet((), rows=dict(self._rows), shared=self.shared, costs=costs, libraries=self._process.libraries)
 
     def _describe_all(self, slots: Sequence[int]) -> None:
         for index, slot in enumerate(slots):

@@ -11,6 +11,7 @@ import torch
 from fog_common.program.board import unused_gpu
 from fog_learning.training import child, gpu
 from fog_learning.training.backends import device
+from fog_learning.training.job_warnings import take_warnings
 from support.backends import JOB
 from support.boards import tree
 
@@ -24,12 +25,11 @@ from support.boards import tree
         ("etc/os-release", "auto", None, ""),
     ],
 )
-def test_a_worker_and_a_learner_say_why(tmp_path: Path, monkeypatch, caplog, capsys, sign: str, wanted: str, cuda: str | None, words: str) -> None:
-    for module in (gpu, child):
-        monkeypatch.setattr(module, "unused_gpu", partial(unused_gpu, root=tree(tmp_path, **{sign: ""})))
+def test_a_worker_and_a_learner_say_why(tmp_path: Path, monkeypatch, caplog, sign: str, wanted: str, cuda: str | None, words: str) -> None:
+    monkeypatch.setattr(gpu, "unused_gpu", partial(unused_gpu, root=tree(tmp_path, **{sign: ""})))
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(torch.version, "cuda", cuda)
     opened = device.Device(JOB, wanted)
     assert opened.place.type == opened.place.type == child._device(wanted) == "cpu"
-    for said in (caplog.messages, capsys.readouterr().err.splitlines()):
+    for said in (caplog.messages, take_warnings()):
         assert [words in line and "computes on the CPU" in line for line in said] == ([True] if words else [])
