@@ -33,6 +33,7 @@ from fog_sim.local import NODES, fleet_for, hand_in, run_on
 from fog_sim.parent import Parent
 from fog_sim.shape import load_shape, shape_for
 from fog_sim.world import Simulation
+from foglearn.export_trials import ExportTrials
 from foglearn.following import checked_end, whole_status
 from foglearn.history import Progress, Record, Reporter, records
 from foglearn.jobfile import JobSource, checked_spec, refuse_registered, without_labels
@@ -155,11 +156,16 @@ def simulate(
 
 
 def run_simulation(
-    setting: SimSetting, on_progress: Callable[[Simulation, int, int], None], trace: TextIO | None = None, on_start: Callable[[], None] = lambda: None
+    setting: SimSetting,
+    on_progress: Callable[[Simulation, int, int], None],
+    trace: TextIO | None = None,
+    on_start: Callable[[], None] = lambda: None,
+    try_export: bool = True,
 ) -> tuple[Simulation, JobStatus, float]:
     """Run the job; returns the fleet, the job's whole status and the real seconds. on_progress: gets (fleet, closed rounds, all rounds).
 
-    on_start: called once the setting is checked. Errors as of `simulate`.
+    on_start: called once the setting is checked. try_export: the preflight exports a Learner, unless that code has passed before.
+    Errors as of `simulate`.
     """
     refuse_registered(setting.spec, simulated=True)
     spec = with_base(with_local_weights(without_labels(setting.spec)))
@@ -175,10 +181,14 @@ def run_simulation(
     _check_code(job, setting.allow_models)
     _check_packages(job)
     on_start()
+    trials = ExportTrials(job)
+    try_export = try_export and not trials.has_passed()
     with contextlib.ExitStack() as opened:
 
         def backend(*arguments: Any, **options: Any) -> tuple[Backend, costs.Costs]:
-            made = costs.torch_backend(*arguments, **options | of_parent | {"allow_models": setting.allow_models})
+            made = costs.torch_backend(*arguments, **options | of_parent | {"allow_models": setting.allow_models, "try_export": try_export})
+            if try_export and made[0].examples is not None and not getattr(made[0], "warnings", True):
+                trials.record_pass()
             opened.callback(getattr(made[0], "close", lambda: None))  # a Learner's process must not wait for the garbage collector
             return made
 

@@ -222,7 +222,7 @@ def _simulate(setting: SimSetting, methods: tuple[str, ...], code: str) -> Sweep
     with _one_at_a_time:
         METHODS.allow(methods)
         try:
-            world, status, _ = run_simulation(setting, lambda *_: None)
+            world, status, _ = run_simulation(setting, lambda *_: None, try_export=False)
         except (JobFailed, TimedOut) as error:
             return SweepRun(error=str(error))
     run = _finished(status, world.coordinator.ask(FetchResult(status.job)).digest)

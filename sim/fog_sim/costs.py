@@ -97,12 +97,14 @@ def torch_backend(
     allow_models: tuple[str, ...] = (),
     weights: Mapping[str, str] | None = None,
     inherited: Inputs | None = None,
+    try_export: bool = False,
 ) -> tuple[Backend, Costs]:
     """The real ops and their costs.
 
     allow_models: modules and factories that `model.import` may name. weights: as an agent's `weights:`. inherited: those of `retrain.model`.
+    try_export: as of LearnerBackend.
     """
-    backend, costs = _real_backend(job, slots, roster_size, allow_models, weights, inherited)
+    backend, costs = _real_backend(job, slots, roster_size, allow_models, weights, inherited, try_export)
     if job.strategy is UNSET:
         return backend, costs
     from fog_learning.training.backends.strategy import StrategyProcess, with_strategy
@@ -112,14 +114,20 @@ def torch_backend(
 
 
 def _real_backend(
-    job: JobFile, slots: dict[str, int], roster_size: int, allow_models: tuple[str, ...], weights: Mapping[str, str] | None, inherited: Inputs | None
+    job: JobFile,
+    slots: dict[str, int],
+    roster_size: int,
+    allow_models: tuple[str, ...],
+    weights: Mapping[str, str] | None,
+    inherited: Inputs | None,
+    try_export: bool,
 ) -> tuple[Backend, Costs]:
     if method_of(job).serves:
         return open_backend("onnx", job, slots, roster_size, simulated=True), nominal_costs(job, 0)
     if method_of(job).gives_exports:
         return open_backend("exports", job, slots, roster_size, allow_models=allow_models), nominal_costs(job, 0)
     if job.learner is not UNSET:
-        return learner_backend(job, slots, roster_size, allow_models, weights)
+        return learner_backend(job, slots, roster_size, allow_models, weights, try_export)
     from fog_sim.exact import ExactBackend
 
     backend = ExactBackend(
@@ -132,7 +140,12 @@ def _real_backend(
 
 
 def learner_backend(
-    job: JobFile, slots: dict[str, int], roster_size: int, allow_models: tuple[str, ...] = (), weights: Mapping[str, str] | None = None
+    job: JobFile,
+    slots: dict[str, int],
+    roster_size: int,
+    allow_models: tuple[str, ...] = (),
+    weights: Mapping[str, str] | None = None,
+    try_export: bool = False,
 ) -> tuple[Backend, Costs]:
     """The job's Learner, whose costs are the times of its trial on this machine. Arguments as of `torch_backend`."""
     from fog_learning.training.backends.learner import LearnerBackend
@@ -140,7 +153,7 @@ def learner_backend(
     folder = job.learner.project if job.learner is not UNSET else ""
     project = Path(folder) if folder and isinstance(folder, str) else None
     slots = slots or {f"slot-{slot}": slot for slot in range(roster_size)}
-    backend = LearnerBackend(job, slots, roster_size, weights=weights, allow_models=allow_models, project=project)
+    backend = LearnerBackend(job, slots, roster_size, weights=weights, allow_models=allow_models, project=project, try_export=try_export)
     if backend.preflight() or backend.examples is None:
         return backend, nominal_costs(job, 0)
     rows, flops = backend.examples.rows or {0: 1}, {op: seconds * HOST_FLOPS for op, seconds in backend.seconds.items()}

@@ -84,6 +84,7 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
         elif job.learner.shipped is not None or job.learner.weight_files:
             options |= {"allow_models": (), "on_unfit": lambda why: _end("it needs the Learner's files, so a new worker starts with them")}
         options["weights"] |= parent
+        options |= {"try_export": True, "memory_bytes": setup.memory_bytes}
         return open_backend("learner", job, *slots, roles=roles, trial=desired.inputs is None, **options)
     if desired.light and setup.backend == "torch" and find_spec("numpy") is not None:
         from fog_learning.training.backends.plain import PlainBackend

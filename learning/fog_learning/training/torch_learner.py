@@ -21,6 +21,7 @@ from fog_common.disclosure import public
 from fog_learning.training import torch_checks, torch_loaders, torch_loop
 from fog_learning.training.job_warnings import warn
 from fog_learning.training.learner import Arrays, Context, Learner, Round
+from fog_learning.training.torch_example import batch_inputs
 from fog_learning.training.torch_loaders import TRIAL_BATCHES, FirstBatches, reseeded
 
 STRUCTURE: Final = "torch/structure"
@@ -223,10 +224,7 @@ class TorchLearner(Learner):
     def example_input(self) -> Any:
         if self._example_input is not None:
             return self._example_input
-        batch = next(iter(self.train_loader), None)
-        if isinstance(batch, Mapping):
-            return {name: value for name, value in batch.items() if name not in ("label", "labels")}
-        return batch[0] if isinstance(batch, tuple | list) else batch
+        return batch_inputs(self.model, next(iter(self.train_loader), None))
 
     # -- what the node calls ---------------------------------------------------------------
 

@@ -32,6 +32,7 @@ from fog_learning.strategies.fedavg import on_grid
 from fog_learning.strategies.validation import is_finite, require_fit
 from fog_learning.training.backends.base_weights import load_weights
 from fog_learning.training.child import GROWING
+from fog_learning.training.export_trial import export_warnings
 from fog_learning.training.process import LearnerProcess
 
 TRIAL_S: Final = 10.0
@@ -53,7 +54,8 @@ class LearnerBackend:
     """slots, roster_size, paths, weights, allow_models, env: as of TorchBackend. project: as of LearnerProcess.
 
     roles: of the tasks here; None: all, as in the simulator. trial: the preflight trains and evaluates once, which a job that has begun
-    does not need. on_unfit: is told why a task that came later cannot run here, before its op fails.
+    does not need. on_unfit: is told why a task that came later cannot run here, before its op fails. try_export: the trial on slot 0 also
+    exports the Learner, within the `memory_bytes` of the node's workers (0: no limit).
     """
 
     classes: ClassSet | None = None
@@ -73,11 +75,14 @@ class LearnerBackend:
         roles: Collection[str] | None = None,
         trial: bool = True,
         on_unfit: Callable[[str], None] = lambda why: None,
+        try_export: bool = False,
+        memory_bytes: int = 0,
     ) -> None:
         assert job.learner is not UNSET
         self.job, self._section, self._method = job, job.learner, method_of(job)
         self._options: dict[str, Any] = {"project": project, "allow_models": allow_models, "paths": paths, "weights": weights, "env": env}
         self._slots, self._roster_size, self._trial, self._on_unfit = dict(slots), roster_size, trial, on_unfit
+        self._try_export, self._memory_bytes = try_export, memory_bytes
         evaluators = {self._method.root} if job.evaluation.at_root else {role.name for role in self._method.roles if role.rates}
         self._evaluates = job.evaluation.where == "central" and (roles is None or not evaluators.isdisjoint(roles))
         self._process: LearnerProcess | None = None
@@ -363,6 +368,9 @@ class LearnerBackend:
         if self._process is not None:
             costs = LearnerCosts(self.seconds.get("train", 0.0), self._process.peak_bytes + STATE_COPIES * state_bytes)
             self.examples = ExampleSet((), rows=dict(self._rows), shared=self.shared, costs=costs, libraries=self._process.libraries)
+            if self._try_export and self._trial and 0 in training:
+                for warning in export_warnings(self._process, self.job, self._options, self._memory_bytes):
+                    self._warn(warning)
 
     def _describe_all(self, slots: Sequence[int]) -> None:
         for index, slot in enumerate(slots):

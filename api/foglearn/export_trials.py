@@ -1,0 +1,40 @@
+"""Remembers which Learners have passed the dry run of their export, so that repeated simulations of the same code do not wait for it."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+
+import msgspec
+from blake3 import blake3
+from msgspec import UNSET
+
+from fog_common import __version__
+from fog_common.errors import ConfigError
+from fog_learning.job.sections import JobFile
+from fog_learning.training.export_trial import is_enabled
+from fog_sim.runs.store import cache_folder
+from foglearn.projects import project_files
+
+
+class ExportTrials:
+    """The record of one job's Learner: its code, its section and its interpreter."""
+
+    def __init__(self, job: JobFile) -> None:
+        self._marker: Path | None = None
+        if job.learner is not UNSET and job.learner.project and is_enabled():
+            with contextlib.suppress(ConfigError):  # a folder that is too large to ship can still be simulated
+                code = [__version__, os.environ.get("FOGLEARN_PYTHON"), job.learner, project_files(Path(job.learner.project))]
+                self._marker = cache_folder("export-trials") / blake3(msgspec.msgpack.encode(code, order="sorted")).hexdigest()
+
+    def has_passed(self) -> bool:
+        """Return whether an earlier simulation has found nothing to report."""
+        return self._marker is not None and os.path.exists(self._marker)
+
+    def record_pass(self) -> None:
+        """Remember that this one has not."""
+        if self._marker is not None:
+            with contextlib.suppress(OSError):
+                self._marker.parent.mkdir(parents=True, exist_ok=True)
+                self._marker.touch()
