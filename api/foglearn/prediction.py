@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
@@ -12,7 +13,7 @@ from fog_common.errors import ConfigError, WireError
 from fog_common.wire.serving import ServedColumn, Signature, TensorSpec
 from fog_learning.data.served_columns import cells, column_inputs, fits, inputs_are_columns, is_by_name, lacking_columns, some_names
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array, values_problem
-from fog_learning.serving.inference.checks import DTYPES
+from fog_learning.serving.inference.checks import DTYPES, HOW_TO_DECLARE
 from fog_learning.serving.inference.messages import InferAnswer, InferTensor
 from fog_learning.serving.inference.scores import class_probabilities
 from foglearn.inference import InferenceClient
@@ -31,7 +32,8 @@ class Prediction:
     """What a served model answered.
 
     Attributes:
-        outputs: Each output of the model by name, with the samples in the order in which they were given.
+        outputs: Each output of the model by name, with the samples in the order in which they were given. An output whose length
+            depends on the sample, such as the boxes that a detector finds, is an array of objects with one array for each sample.
         classes: The names of the first output's columns; empty unless the model is a classifier that knows them.
         model: The model's name.
         version: The version that answered. It is the same for all samples, also during a rollout.
@@ -146,6 +148,9 @@ def _column(values: Any, column: ServedColumn, axes: int, strings: bool) -> Arra
 
 
 def _numbers(where: str, value: Any) -> Array:
+    first = value[0] if isinstance(value, list | tuple) and value else value
+    if isinstance(first, str | bytes | os.PathLike):
+        raise ConfigError(f"{where}: expected an array of numbers, got {type(first).__name__}; {HOW_TO_DECLARE}")
     try:
         x = np.asarray(value.detach().cpu() if hasattr(value, "detach") else value)
         x = x.astype(float) if x.dtype == object else x
@@ -163,11 +168,11 @@ def _strings(where: str, value: Any) -> Array:
     return x
 
 
-def predict(model: InferenceClient, arrays: list[Array], id: str, deadline_s: float) -> Prediction:
-    """Ask about the arrays of all inputs. deadline_s: of each request. Errors of `InferenceClient.infer`."""
-    replies, version = [], 0
-    media = model.signature.takes_media and arrays[0].dtype == object
-    requests = media_requests(arrays[0], model.signature) if media else (iter([inputs]) for inputs in _requests(arrays, model.signature))
+def predict(model: InferenceClient, arrays: list[Array], id: str, deadline_s: float, version: int = 0) -> Prediction:
+    """Ask about the arrays of all inputs. deadline_s: of each request. version: 0 = that which answers. Errors of `InferenceClient.infer`."""
+    replies, expected = [], model.signature_of(version) if version else model.signature
+    media = expected.takes_media and arrays[0].dtype == object
+    requests = media_requests(arrays[0], expected) if media else (iter([inputs]) for inputs in _requests(arrays, expected))
     for number, forms in enumerate(requests):
         inputs, terms = next(forms), (f"{id}-{number}" if id and number else id, deadline_s, version)
         try:
@@ -177,6 +182,8 @@ def predict(model: InferenceClient, arrays: list[Array], id: str, deadline_s: fl
                 raise
             replies.append(model.infer(other, *terms))
         version = replies[0][1].version  # during a rollout, too, one version answers for all rows
+        if media and (answering := model.signature_of(version)).declared != expected.declared and answering.takes_files:
+            return predict(model, arrays, id and f"{id}-v{version}", deadline_s, version)  # files may have been decoded for another version
     signature, nodes = model.signature_of(version), tuple(sorted({node for node, _ in replies}))
     return Prediction(_joined(replies, signature), tuple(signature.classes), model.route.model, version, nodes, replies[0][1].id, signature)
 
@@ -210,11 +217,25 @@ def _joined(replies: list[tuple[str, InferAnswer]], signature: Signature) -> dic
             if spec.name not in tensors or not fits(tensors[spec.name].shape, spec.shape):
                 raise WireError(f"the answer of {node} does not fit the model's output {spec.name!r}; ask another node with --node")
             parts[spec.name].append(tensor_array(tensors[spec.name]))
-    return {name: _rows_of(name, each, signature.batches) if len(each) > 1 else each[0] for name, each in parts.items()}
+    lengths, outputs = signature.lengths, {}
+    for name, each in parts.items():
+        if name in lengths:
+            outputs[name] = _by_row([padded[0, : max(0, length[0])] for padded, length in zip(each, parts[lengths[name]], strict=True)])
+        elif name not in lengths.values():
+            outputs[name] = _rows_of(each, signature.batches) if len(each) > 1 else each[0]
+    return outputs
 
 
-def _rows_of(output: str, parts: list[Array], batches: bool) -> Array:
+def _rows_of(parts: list[Array], batches: bool) -> Array:
     """The answers to single rows may lack an axis of rows."""
     if not batches and len({part.shape for part in parts}) > 1:
-        raise ConfigError(f"the shape of the model's output {output!r} differs from row to row; ask about one row at a time")
+        return _by_row([part[0] for part in parts] if all(part.shape[:1] == (1,) for part in parts) else parts)
     return np.concatenate(parts) if batches or parts[0].shape[:1] == (1,) else np.stack(parts)
+
+
+def _by_row(rows: list[Array]) -> Array:
+    """An array of arrays, also if they happen to have the same shape."""
+    joined = np.empty(len(rows), object)
+    for at, row in enumerate(rows):
+        joined[at] = row
+    return joined

@@ -16,7 +16,7 @@ from fog_agent.http.request import ID_CHARS, PostedRequest, media_tensor, parse_
 from fog_agent.http.response import encode_answer, needed_outputs
 from fog_common.wire.serving import Signature
 from fog_common.wire.types import Word
-from fog_learning.serving.inference.checks import ITEM_BYTES
+from fog_learning.serving.inference.checks import FILE_STARTS, ITEM_BYTES
 from fog_learning.serving.inference.messages import InferAnswer, InferRequest, InferTensor
 
 BINARY: Final = 1
@@ -24,7 +24,7 @@ BINARY: Final = 1
 REQUEST_HEAD: Final = struct.Struct("<BBHI")  # BINARY, coding of the values, deadline in ms, id
 REPLY_HEAD: Final = struct.Struct("<BxHII")  # BINARY, status, id, version
 AS_MODEL, AS_BYTES, AS_FILE = 0, 1, 2
-"""Codings: the datatype of the model's input, one unsigned byte for each FP32 value, or one image file or text."""
+"""Codings: the datatype of the model's input, one unsigned byte for each FP32 value, or one image file, WAV file or text."""
 PIECE: Final = 16_384
 """Bytes that are widened at once."""
 
@@ -70,7 +70,7 @@ class BinaryForm(Struct, frozen=True, gc=False):
         if len(signature.inputs) > 1 or spec.datatype == "BYTES" or not spec.shape or min(spec.shape[1:], default=1) < 1:
             raise HttpError("bad_input", "the binary form is for models with one input whose samples have a fixed size; send JSON")
         _, coding, deadline_ms, _ = REQUEST_HEAD.unpack_from(payload)
-        if coding == AS_FILE and signature.takes_media:
+        if coding == AS_FILE and (signature.takes_media or payload.startswith(FILE_STARTS, REQUEST_HEAD.size)):
             return self, InferRequest((media_tensor(payload[REQUEST_HEAD.size :], signature),), str(self.id or ""), deadline_s=deadline_ms / 1000)
         if coding != AS_MODEL and (coding, spec.datatype) != (AS_BYTES, "FP32"):
             raise HttpError("bad_input", f"the second byte must be {AS_MODEL} ({spec.datatype}), or {AS_BYTES} (one byte per value) if that is FP32")

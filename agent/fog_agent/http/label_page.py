@@ -5,7 +5,9 @@ from __future__ import annotations
 import base64
 import hashlib
 import re
+import wave
 from collections.abc import Sequence
+from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -15,9 +17,11 @@ from starlette.responses import Response
 
 from fog_agent.http.errors import HttpError
 from fog_common.errors import FogError
+from fog_common.wire.media import DeclaredImage, SoundInput
 from fog_common.wire.serving import ServedColumn
 from fog_learning.data.served_columns import column_inputs
 from fog_learning.serving.inference.arrays import tensor_array
+from fog_learning.serving.inference.media import unscaled_pixels
 
 if TYPE_CHECKING:
     from fog_agent.monitor.store import CaptureStore
@@ -29,7 +33,7 @@ MOST_CURVES: Final = 16
 
 def label_page() -> Response:
     text = Path(__file__).with_name("label_page.html").read_text(encoding="utf-8")
-    rules = ["default-src 'none'", "connect-src 'self'", "img-src data:", "form-action 'none'", "frame-ancestors 'none'"]
+    rules = ["default-src 'none'", "connect-src 'self'", "img-src data:", "media-src data:", "form-action 'none'", "frame-ancestors 'none'"]
     for tag, content in re.findall(r"<(style|script)>(.*?)</\1>", text, re.DOTALL):
         rules.append(f"{tag}-src 'sha256-{base64.b64encode(hashlib.sha256(content.encode()).digest()).decode()}'")
     return Response(text, headers={"content-security-policy": "; ".join([*rules, "require-trusted-types-for 'script'"])}, media_type="text/html")
@@ -48,9 +52,20 @@ def next_example(store: CaptureStore, body: bytes) -> bytes:
     shown: dict[str, Any] = {"model": store.model, "rows": state.rows, "labelled": state.labelled}
     if found and signature is not None:
         columns = {spec.name: named for spec, named in column_inputs(signature)}
-        inputs = [_shown(tensor_array(each)[0, ...], columns.get(each.name, ())) for each in found[keys[0]]]
+        rows = {each.name: tensor_array(each)[0, ...] for each in found[keys[0]]}
+        inputs = [_declared(row, signature.declared) if signature.declared else _shown(row, columns.get(name, ())) for name, row in rows.items()]
         shown |= {"key": keys[0], "classes": signature.classes, "inputs": inputs}
     return msgspec.json.encode(shown)
+
+
+def _declared(row: np.ndarray[Any, Any], declared: DeclaredImage | SoundInput) -> dict[str, Any]:
+    """An image in its own colours, or a recording as a WAV file."""
+    if isinstance(declared, DeclaredImage):
+        return _shown(unscaled_pixels(row, declared).round().clip(0, 255).astype(np.uint8), ())
+    with wave.open(file := BytesIO(), "wb") as writer:
+        writer.setparams((1, 2, declared.rate, 0, "NONE", ""))
+        writer.writeframes((row.astype(float) * (32768 / -declared.scale[0])).round().clip(-32768, 32767).astype("<i2").tobytes())
+    return {"wav": file.getvalue()}
 
 
 def _shown(row: np.ndarray[Any, Any], columns: Sequence[ServedColumn]) -> dict[str, Any]:

@@ -24,7 +24,7 @@ from fog_agent.http.values import binary_values, from_json, json_values, struct_
 from fog_common.wire.serving import Datatype, ServedColumn, Signature, TensorSpec
 from fog_common.wire.types import FEW, LARGEST, Dims, Whole, Word
 from fog_learning.data.served_columns import cells, column_inputs, fits, is_by_name, lacking_columns
-from fog_learning.serving.inference.checks import IMAGE_STARTS, ITEM_BYTES
+from fog_learning.serving.inference.checks import FILE_STARTS, HOW_TO_DECLARE, IMAGE_STARTS, ITEM_BYTES
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, MOST_TEXTS, InferTensor, packed_bytes, packed_texts, unpacked_bytes
 
 MOST_CELLS: Final = 200_000
@@ -147,10 +147,10 @@ def parse_request(
 ) -> PostedRequest:
     """json_length: the header JSON_LENGTH, if there is one. limit_bytes: of all tensors. signature: of the model, whose columns may be named.
 
-    A body that is no JSON object is one image or text, if the model takes such.
+    A body that is no JSON object is one image, recording or text, if the model takes such.
     HttpError (400, 413) without a value of a tensor in it.
     """
-    if json_length is None and signature is not None and not _OBJECT.match(body) and (signature.takes_media or body.startswith(IMAGE_STARTS)):
+    if json_length is None and signature is not None and not _OBJECT.match(body) and (signature.takes_media or body.startswith(FILE_STARTS)):
         if _LIST.fullmatch(body):
             raise _bad('the body is a JSON list; send {"inputs": [{"name": "input", "datatype": "BYTES", "shape": [N], "data": THAT_LIST}]}')
         return PostedRequest((media_tensor(body, signature),), "", {}, {}, False, 0.0)
@@ -168,7 +168,7 @@ def parse_request(
             data = None
             if (declared := _binary_bytes(given, size, len(body) - at)) is not None:
                 data, at = body[at : at + declared], at + declared
-            elif datatype == "BYTES" and signature is not None and signature.image:
+            elif datatype == "BYTES" and signature is not None and signature.takes_files:
                 data = _from_base64(_json_data(given, datatype, shape, False), prod(shape))
             if signature is not None and given.name in named:
                 if (total_cells := total_cells + prod(shape)) > MOST_CELLS:
@@ -195,9 +195,10 @@ def parse_request(
 
 
 def media_tensor(content: bytes, signature: Signature) -> InferTensor:
-    """The input of a request that is nothing but one image file or one text. HttpError if the model takes no such thing."""
-    if not signature.image and (content.startswith(IMAGE_STARTS) or not signature.text):
-        takes = "text" if signature.text else "numbers, since it was not trained on image files; `fogctl infer` converts a file of its size"
+    """The input of a request that is nothing but one file or one text. HttpError if the model takes no such thing."""
+    is_file = content.startswith(IMAGE_STARTS) or content[8:12] == b"WAVE"
+    if not signature.takes_files and (is_file or not signature.text):
+        takes = "text" if signature.text else f"numbers, since it was not trained on image files and declares none; {HOW_TO_DECLARE}"
         raise _bad(f"the request is a file, but the model takes {takes}")
     return InferTensor(signature.inputs[0].name, "BYTES", (1,), packed_bytes([content.removeprefix(BOM_UTF8)]))
 
@@ -207,7 +208,7 @@ def _from_base64(data: bytes, count: int) -> bytes:
     try:
         return packed_bytes(b64decode(text.rpartition(b"base64,")[2].translate(None, b"\r\n"), validate=True) for text in unpacked_bytes(data, count))
     except ValueError:
-        raise ValueError("an image in JSON must be its file in base64") from None
+        raise ValueError("an image or a recording in JSON must be its file in base64") from None
 
 
 def _named_columns(request: _Request, signature: Signature | None) -> frozenset[str]:

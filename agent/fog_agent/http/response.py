@@ -31,7 +31,8 @@ def model_metadata(offering: Offering, signature: Signature) -> dict[str, Any]:
         "features": signature.features,
         "columns": signature.columns,
         "windows": signature.windows,
-        "image": signature.image,
+        "image": signature.any_image,
+        "sound": signature.sound,
         "text": signature.text,
     }
     return {

@@ -85,13 +85,13 @@ class AnsweredRows:
         return np.asarray(np.nan_to_num(class_probabilities(tensor_array(scores), self.signature.probabilities).max(1)))
 
     def inputs(self, request: Answered, places: list[int]) -> dict[str, Array]:
-        """Return some rows of a request by the names of the model's inputs. Image files become pixels, and texts stay texts."""
+        """Return some rows of a request by the names of the model's inputs. Files become what the model takes, and texts stay texts."""
         signature, first = self.signature, request.inputs[0]
         if not is_media(request.inputs, signature):
             return {tensor.name: tensor_array(tensor)[places] for tensor in request.inputs}
         files = unpacked_bytes(first.data, first.shape[0])
         chosen = replace(first, shape=(len(places),), data=packed_bytes(files[at] for at in places))
-        return {signature.inputs[0].name: media_rows(chosen, signature, None) if signature.image else tensor_array(chosen)}
+        return {signature.inputs[0].name: media_rows(chosen, signature, None) if signature.takes_files else tensor_array(chosen)}
 
 
 class Sampler:

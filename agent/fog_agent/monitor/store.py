@@ -80,7 +80,8 @@ class CaptureStore:
         """Keep rows, and erase the oldest beyond the size. A hash of its inputs holds a random row out, so that its copies are held out, too."""
         if shutil.disk_usage(self.state_dir).free < SPARE_BYTES:
             raise StoreError(f"its disk has less than {SPARE_BYTES // 10**6} MB free; make room")
-        form = blake3(msgspec.json.encode((signature.inputs, signature.features))).hexdigest(8)
+        units = (signature.declared.units,) if signature.declared else ()
+        form = blake3(msgspec.json.encode((signature.inputs, signature.features, *units))).hexdigest(8)
         with self._open(create=True) as database:
             facts = (msgspec.json.encode(signature), form, policy.max_days, policy.max_mb)
             database.execute("UPDATE facts SET signature = ?, form = ?, max_days = ?, max_mb = ?", facts)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from fog_common.ids import Id
 from fog_common.wire.inputs import ColumnKind, Scale
-from fog_common.wire.media import ImageInput, TextInput
+from fog_common.wire.media import DeclaredImage, ImageInput, SoundInput, TextInput
 from fog_common.wire.monitoring import MonitorState
 from fog_common.wire.split import NodeSplit, SplitState
 from fog_common.wire.types import FEW, MANY, Amount, Finite, Hash, Label, Names, Ratio, Task, TaskOrNone, Text, Texts, Whole, Word
@@ -24,6 +24,8 @@ Provider = Literal["tensorrt", "cuda", "openvino", "cpu"]
 """The execution providers of ONNX Runtime that a node may use. All compute on the node itself, which that of Azure does not."""
 MAX_BATCH: Final = 32
 """Rows of a batch, unless the job says otherwise."""
+LENGTH_SUFFIX: Final = ".length"
+"""See `Signature.lengths`."""
 ACCELERATORS: Final = ("tensorrt", "cuda", "openvino")
 """In the order in which a node tries them."""
 
@@ -121,6 +123,10 @@ class Signature(Struct, frozen=True):
     """A request may give JPEG or PNG files as BYTES in place of the rows of the one input; the node decodes them."""
     text: TextInput | UnsetType = UNSET
     """A request may give texts as BYTES in place of the rows of the one input; the node tokenises them."""
+    declared_image: DeclaredImage | UnsetType = UNSET
+    """As `image`, with a scale. It is a field of its own, so that a node that does not know it refuses files and does not feed them unscaled."""
+    sound: SoundInput | UnsetType = UNSET
+    """As `image`, for WAV files."""
 
     @property
     def takes_single_rows(self) -> bool:
@@ -132,7 +138,34 @@ class Signature(Struct, frozen=True):
 
     @property
     def takes_media(self) -> bool:
-        return self.image is not UNSET or self.text is not UNSET
+        return self.takes_files or self.text is not UNSET
+
+    @property
+    def takes_files(self) -> bool:
+        return self.image is not UNSET or self.declared_image is not UNSET or self.sound is not UNSET
+
+    @property
+    def any_image(self) -> ImageInput | None:
+        return self.declared_image or self.image or None
+
+    @property
+    def declared(self) -> DeclaredImage | SoundInput | None:
+        """What the author of the model has declared of its input."""
+        return self.declared_image or self.sound or None
+
+    @property
+    def media_noun(self) -> str:
+        """What messages call one example of a model that takes media."""
+        return "recording" if self.sound else "text" if self.text else "image"
+
+    @property
+    def lengths(self) -> dict[str, str]:
+        """Output of shape [1, any, …] -> the output with that length. Unless it is empty, the graph takes one row and a request may have several:
+        the node runs each, and pads these outputs with zeros."""
+        if self.batches or any(spec.shape[:1] != (1,) or -1 in spec.shape[2:] for spec in (*self.inputs, *self.outputs)):
+            return {}
+        lengths = {spec.name: spec.name + LENGTH_SUFFIX for spec in self.outputs if -1 in spec.shape}
+        return lengths if all(TensorSpec(name, "INT64", (1,)) in self.outputs for name in lengths.values()) else {}
 
     @property
     def has_strings(self) -> bool:

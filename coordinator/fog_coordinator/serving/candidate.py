@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from fog_common.errors import Refused
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.rollouts import RolloutPolicy
+from fog_common.wire.media import DeclaredImage
 from fog_common.wire.serving import ServedColumn, Signature, TensorSpec
 from fog_common.wire.text import listed, printable
 from fog_coordinator.models.registry import ModelRegistry
@@ -55,8 +56,10 @@ def check_label_gate(serving: Serving) -> None:
 
 def _changes(old: Signature, new: Signature) -> Iterator[str]:
     """Names that one version does not know are not a change."""
-    if (old.image and not new.image) or (old.text and not new.text):
-        yield f"it takes no {'image files' if old.image else 'text'}"
+    if (old.any_image and not new.any_image) or (old.text and not new.text) or (old.sound and not new.sound):
+        yield f"it takes no {'image files' if old.any_image else 'WAV files' if old.sound else 'text'}"
+    elif old.takes_files and (old_units := _units(old)) != (new_units := _units(new)):
+        yield f"its tensors hold {new_units}, not {old_units}"
     if old.windows and new.windows:
         same_cut = replace(new.windows, step=old.windows.step, skips_missing=old.windows.skips_missing).fits(old.windows)
         if not same_cut or (old.windows.forecast and old.windows.label != new.windows.label):
@@ -78,6 +81,11 @@ def _changes(old: Signature, new: Signature) -> Iterator[str]:
             yield f"its column {column.name!r} takes a {column.kind}, not a {known.kind}"
         elif known.optional and not column.optional:
             yield f"its column {column.name!r} may not be missing"
+
+
+def _units(signature: Signature) -> str:
+    """Of a model that takes files. Without a declaration it takes plain pixels."""
+    return (signature.declared or DeclaredImage((1, 1))).units
 
 
 def _described(specs: Sequence[TensorSpec]) -> tuple[str, ...]:

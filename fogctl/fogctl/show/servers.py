@@ -87,6 +87,9 @@ def cut_lines(serving: ServingShown) -> list[str]:
     return lines
 
 
+_MEDIA: Final = {"image": ("a JPEG or PNG file", "@photo.jpg"), "recording": ("a WAV file", "@recording.wav"), "text": ("a text", "'your text'")}
+
+
 def asking_lines(serving: ServingShown) -> list[str]:
     """How to get a first answer. The indented lines are for a shell."""
     order = column_order(serving.signature) if serving.signature is not None else ""
@@ -98,7 +101,7 @@ def asking_lines(serving: ServingShown) -> list[str]:
     token = "" if urlsplit(server.url).hostname in LOOPBACK else ' -H "Authorization: Bearer $TOKEN"'
     model, body = f"{server.url}/v2/models/{serving.model}", _zeros(serving.signature)
     if serving.signature.takes_media:
-        what, sent = ("a JPEG or PNG file", "@photo.jpg") if serving.signature.image else ("a text", "'your text'")
+        what, sent = _MEDIA[serving.signature.media_noun]
         return [*lines, f"on {server.node}, with {what}:", f"  curl {shlex.quote(f'{model}/infer')}{token} --data-binary {sent}"]
     if not body:
         return [*lines, f"on {server.node}, the model's inputs and outputs:", f"  curl {shlex.quote(model)}{token}"]

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, get_args
 
 from fog_common.disclosure import public
-from fog_common.wire.media import ImageInput, Resample
+from fog_common.wire.media import DeclaredImage, ImageInput, Resample
 from fog_learning.data.errors import DataError
 
 if TYPE_CHECKING:
@@ -27,6 +27,8 @@ MOST_SCANS: Final = 500
 """Of a JPEG in a request. Each costs a pass over the image, and usual files have ten."""
 OVERSAMPLING: Final = 2
 """A JPEG is decoded at no less than so many times the wanted size, which keeps the result close to that of a full decoding."""
+MAX_EXACT_PIXELS: Final = 4_000_000
+"""A model with a declared image was trained on JPEGs that were decoded in full. Up to this size it gets the same."""
 GREY: Final = ("1", "L", "I", "F", "I;16", "I;16B", "I;16L", "I;16N")
 """Pillow's modes of images with one channel."""
 _HEIF_BRANDS: Final = (b"heic", b"heix", b"hevc", b"heim", b"heis", b"mif1", b"msf1")
@@ -48,7 +50,8 @@ def reduced(image: Image, wanted: ImageInput, most_pixels: int = MOST_PIXELS) ->
     """Let a large JPEG that is not decoded yet be decoded at a half, a quarter or an eighth. BadImage if the image is still too large."""
     width, height = image.size
     side = OVERSAMPLING * max(wanted.resize or wanted.size)
-    image.draft(None, (side, side))
+    if not isinstance(wanted, DeclaredImage) or width * height > MAX_EXACT_PIXELS:
+        image.draft(None, (side, side))
     held = width * height if image.info.get("progressive") else image.width * image.height  # such a JPEG keeps all its coefficients
     if held > most_pixels or max(width, height) > LONGEST_SIDE:
         raise BadImage(f"has {width} x {height} pixels, and the limit is {most_pixels // 10**6} million, and {LONGEST_SIDE} a side; scale it down")
@@ -152,7 +155,8 @@ def fitted(image: Image, wanted: ImageInput, deep: bool = False) -> Array:
         inner, image = image.resize((wide, high), resample), Image.new(mode, (width, height))
         image.paste(inner, ((width - wide) // 2, (height - high) // 2))
     else:
-        left, top = (wide - width) // 2, (high - height) // 2
+        half = round if isinstance(wanted, DeclaredImage) else int  # torchvision's CenterCrop rounds, and transformers' does not
+        left, top = half((wide - width) / 2), half((high - height) / 2)
         box = (left * image.width / wide, top * image.height / high, (left + width) * image.width / wide, (top + height) * image.height / high)
         image = image.resize((width, height), resample, box)
     return np.asarray(image).reshape(height, width, -1).transpose(2, 0, 1)

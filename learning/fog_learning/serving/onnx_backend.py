@@ -15,7 +15,7 @@ from fog_common.errors import OpError
 from fog_common.wire.serving import Export
 from fog_common.wire.text import printable
 from fog_learning.data.served_columns import fits
-from fog_learning.serving.inference.checks import has_free_axes
+from fog_learning.serving.inference.checks import has_varying_cost
 from fog_learning.serving.inference.session import BadRun, Feed, Runnable, Terminable
 from fog_learning.serving.session_backend import SessionBackend, modelled_seconds
 
@@ -63,7 +63,7 @@ class OnnxBackend(SessionBackend):
         return built_providers()
 
     def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
-        options = session_options(self._threads, export.memory_bytes + run_bytes if has_free_axes(export.signature) else 0)
+        options = session_options(self._threads, export.memory_bytes + run_bytes if has_varying_cost(export.signature) else 0)
         if export.memory and export.memory.row_bytes > PLANNED_ROW_BYTES:
             options.enable_mem_pattern = False
         session = runtime_session(content, options=options)

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from fog_common.runtime.machine import Ref
 from fog_common.wire.serving import Deployment, Export, Release
-from fog_learning.serving.inference.checks import has_free_axes
+from fog_learning.serving.inference.checks import has_varying_cost
 
 
 class RunningVersion(Struct, frozen=True, gc=False):
@@ -116,7 +116,7 @@ def _running(release: Release, session: Ref | None) -> RunningVersion:
 
 def _row_flops(export: Export) -> float:
     """Of a foreign file two for each weight, as a guess; 0 if the work depends on more than the number of rows."""
-    if has_free_axes(export.signature):
+    if has_varying_cost(export.signature):
         return 0.0
     return export.flops or export.whole.size_bytes / 2
 

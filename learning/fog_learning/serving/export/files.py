@@ -15,14 +15,15 @@ from fog_common.deprecation import old_names
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
 from fog_common.files.store import lack_of_room, stored_file
-from fog_common.wire.serving import ExitHead, Export, Precision
+from fog_common.wire.serving import ExitHead, Export, Precision, Signature
 from fog_learning.serving.export.blocks import block_models
 from fog_learning.serving.export.borders import Chain
 from fog_learning.serving.export.graph import BlockModel
 from fog_learning.serving.export.heads import head_model
 from fog_learning.serving.export.memory import session_memory
 from fog_learning.serving.export.screening import check_strings, screen
-from fog_learning.serving.export.trial import TrialSession, tried_signature
+from fog_learning.serving.export.trial import TrialSession, drawn_inputs, tried_signature
+from fog_learning.serving.export.varying_outputs import selecting_everything
 
 BATCH_ROWS: Final = 32
 MEASURED_STEP_BYTES: Final = 64 << 20
@@ -57,6 +58,7 @@ def checked_file(content: bytes) -> ExportFiles:
     if any(spec.datatype == "BYTES" for spec in session.inputs):
         check_strings(content)
     signature = tried_signature(session)
+    _try_costliest(content, signature)
     grown = psutil.Process().memory_info().rss - before
     memory = session_memory(len(content), constant_bytes, row_bytes, signature, session.metadata["tokenizer"] if signature.text else "")
     memory = replace(memory, load_bytes=max(memory.load_bytes, grown - grown % MEASURED_STEP_BYTES))
@@ -66,6 +68,16 @@ def checked_file(content: bytes) -> ExportFiles:
     except msgspec.ValidationError as error:
         raise ConfigError(f"the model exceeds the limits for serving: {error}") from None
     return ExportFiles(export, {export.whole.digest: content})
+
+
+def _try_costliest(content: bytes, signature: Signature) -> None:
+    """Run a model that selects by masks as if they selected everything, within the limits of the trial."""
+    if (costliest := selecting_everything(content)) is not None:
+        try:
+            session = TrialSession(costliest)
+            session.run(drawn_inputs(session, 1, 0, signature.trial_length))
+        except ConfigError as error:
+            raise ConfigError(f"the model selects by a mask, and must also run if that selects everything: {error}") from None
 
 
 def model_files(model: BlockModel, precision: Precision = "float32") -> ExportFiles:

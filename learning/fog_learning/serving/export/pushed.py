@@ -18,6 +18,8 @@ from onnx import GraphProto, ModelProto, NodeProto, TensorProto, helper, numpy_h
 from fog_common.errors import ConfigError
 from fog_common.wire.serving import Export, ModelLabel, Signature
 from fog_common.wire.text import printable
+from fog_learning.serving.export.class_output import class_output, with_first
+from fog_learning.serving.export.declarations import PREFIX, fix_input, tensor_spec
 from fog_learning.serving.export.files import ExportFiles, checked_file
 from fog_learning.serving.export.graph import OPSET, all_nodes
 from fog_learning.serving.export.screening import screen
@@ -26,12 +28,8 @@ from fog_learning.serving.inference.scores import are_probabilities
 
 PASSING: Final = ("Identity", "Cast", "Reshape", "Squeeze", "Unsqueeze", "Flatten", "QuantizeLinear", "DequantizeLinear")
 """Operators that hand on the values of their first input."""
+_KEEPING_BEST: Final = (*PASSING, "ArgMax", "Softmax", "LogSoftmax", "Sigmoid", "Normalizer")
 _LABEL_LISTS: Final = ("classlabels_strings", "classlabels_ints", "classlabels_int64s")
-
-
-def model_label(graph: GraphProto) -> ModelLabel | None:
-    """The first output that is a label. Without values if it is the number of a column."""
-    return next((label for info in graph.output if (label := _label(graph, info.name))), None)
 
 
 def unzip_maps(model: ModelProto) -> bool:
@@ -84,9 +82,8 @@ def _listed(node: NodeProto) -> tuple[Any, ...]:
     return tuple(value.decode(errors="replace") if isinstance(value, bytes) else value for value in values)
 
 
-def listed_names(text: str, shape: Sequence[int], axis: int, tensor: str) -> tuple[str, ...]:
-    """The names along an axis of a tensor: a list, or a dict by number, in JSON or as Python prints it. ValueError says why they cannot be used."""
-    value = _literal(text)
+def listed_names(value: Any, text: str, shape: Sequence[int], axis: int, tensor: str) -> tuple[str, ...]:
+    """The names along an axis of a tensor, from a list or a dict by number that was read from this text. ValueError says why they cannot be used."""
     if isinstance(value, dict):
         by_number = {str(key): name for key, name in value.items()}
         value = [by_number.get(str(number)) for number in range(len(value))]
@@ -104,6 +101,7 @@ def listed_names(text: str, shape: Sequence[int], axis: int, tensor: str) -> tup
 
 
 def _literal(text: str) -> Any:
+    """The value of a text in JSON or as Python prints it; None for any other."""
     for read in (json.loads, ast.literal_eval):
         try:
             with warnings.catch_warnings(action="ignore"):  # of unknown escapes
@@ -119,8 +117,8 @@ _ONE_BY_ONE: Final = "the rows of one request affect each other's answers, so `f
 
 
 def pushed_files(content: bytes) -> ExportFiles:
-    """The file stays as it is, unless it gives maps, or squeezes away the axis of a single row."""
-    files = checked_file(content := _with_matrices(content))
+    """The file stays as it is, unless it gives maps, squeezes away the axis of a single row, or declares the size of free axes."""
+    files = checked_file(content := _with_declared_sizes(_with_matrices(content)))
     session = TrialSession(content)
     if not files.export.signature.batches and (squeezed := _squeezed(session, files.export.signature)):
         files = checked_file(content := _with_rows(content, squeezed))
@@ -137,6 +135,18 @@ def _with_matrices(content: bytes) -> bytes:
         return content
     screen(content)
     return bytes(model.SerializeToString(deterministic=True)) if unzip_maps(model) else content
+
+
+def _with_declared_sizes(content: bytes) -> bytes:
+    if PREFIX.encode() not in content:
+        return content
+    try:
+        model = ModelProto.FromString(content)
+    except Exception:  # the screening says what is wrong
+        return content
+    inputs = [*map(tensor_spec, model.graph.input)]
+    fix_input(model)
+    return content if inputs == [*map(tensor_spec, model.graph.input)] else bytes(model.SerializeToString(deterministic=True))
 
 
 def _squeezed(session: TrialSession, signature: Signature) -> dict[str, tuple[int, ...]]:
@@ -173,56 +183,74 @@ def _unused_name(graph: GraphProto, wanted: str) -> str:
 
 
 def _described(export: Export, model: ModelProto, session: TrialSession) -> Export:
-    signature, notes = export.signature, []
-
-    def named(key: str, shape: tuple[int, ...], axis: int, tensor: str, otherwise: str) -> tuple[str, ...]:
+    signature, notes = _with_classes(_with_label(export.signature, model.graph), session.metadata.get("classes"))
+    first = signature.inputs[0]
+    if not signature.features and (text := session.metadata.get("features")) is not None:
         try:
-            return listed_names(session.metadata[key], shape, axis, tensor) if key in session.metadata else ()
+            signature = replace(signature, features=listed_names(_literal(text), text, first.shape, 1, f"input {first.name!r}"))
         except ValueError as error:
-            notes.append(f"the metadata `{key}` is not used, so {otherwise}: {error}")
-            return ()
-
-    if (label := model_label(model.graph)) is not None:
-        signature = _labelled(signature, label)
-    classes: tuple[str, ...]
-    own = signature.label.values if signature.label else ()
-    scores, first = signature.outputs[0], signature.inputs[0]
-    if own and signature.label and signature.label.output == scores.name:
-        notes += ["the metadata `classes` is not used, as the model gives no score for each class"] if "classes" in session.metadata else []
-        classes = own = ()
-    else:
-        classes = named(
-            "classes", scores.shape, -1, f"output {scores.name!r}", "answers have the model's own labels" if own else "answers are numbers"
-        )
-    if classes != own and set(classes) == set(own):
-        notes.append("the metadata `classes` is not used: it has the model's own labels in another order")
-        classes = own
-    features = signature.features or named("features", first.shape, 1, f"input {first.name!r}", "columns are taken in the order in which they come")
-    signature = replace(signature, classes=classes or own, features=features)
+            notes.append(f"the metadata `features` is not used, so columns are taken in the order in which they come: {error}")
     if signature.classes:
-        signature = replace(signature, probabilities=_gives_probabilities(model, session, signature))
+        signature = replace(signature, probabilities=gives_probabilities(model, session, signature))
     if not signature.batches:
         signature = replace(signature, one_by_one=_one_by_one(model, session, signature))
         notes += [_ONE_BY_ONE] if signature.one_by_one and first.shape[0] < 0 else []
     return replace(export, signature=signature, notes=tuple(notes) or UNSET)
 
 
-def _labelled(signature: Signature, label: ModelLabel) -> Signature:
-    """With the label, and with its scores as the first output if there is one for each value of the label."""
-    told = next(spec for spec in signature.outputs if spec.name == label.output)
-    matrices = (spec for spec in signature.outputs if spec.datatype.startswith("FP") and len(spec.shape) == 2 and spec.shape[1] > 1)
-    scores = next((spec for spec in matrices if len(label.values) in (0, spec.shape[1])), None)
-    if told.datatype.startswith(("FP", "BOOL")) or told.shape[1:] not in ((), (1,)):
-        return signature
-    if scores is None:
-        return replace(signature, label=label) if label.values and told is signature.outputs[0] else signature
-    if not label.values and len(signature.outputs) > 2:  # a bare ArgMax may belong to any of them
-        return signature
-    outputs = (scores, *(spec for spec in signature.outputs if spec is not scores))
-    return replace(signature, outputs=outputs, label=replace(label, values=label.values or tuple(map(str, range(scores.shape[1])))))
+def _with_classes(signature: Signature, text: str | None) -> tuple[Signature, list[str]]:
+    """(with the classes that the metadata's text names, or else the model's own labels; notes for the user)."""
+    label, own = signature.label, signature.label.values if signature.label else ()
+    if label and label.output == signature.outputs[0].name:
+        notes = [] if text is None else ["the metadata `classes` is not used, as the model gives no score for each class"]
+        return replace(signature, classes=()), notes
+    unnamed = replace(signature, classes=own)
+    if text is None:
+        return unnamed, []
+    try:
+        scores, listed = class_output(_literal(text), signature.outputs, settled=bool(label))
+        classes = listed_names(listed, text, scores.shape, -1, f"output {scores.name!r}")
+    except ValueError as error:
+        otherwise = "answers have the model's own labels" if own else "answers are numbers"
+        return unnamed, [f"the metadata `classes` is not used, so {otherwise}: {error}"]
+    if scores != signature.outputs[0]:  # the label is that of another output
+        return replace(signature, outputs=with_first(scores, signature.outputs), classes=classes, label=UNSET), []
+    if classes != own and set(classes) == set(own):
+        return unnamed, ["the metadata `classes` is not used: it has the model's own labels in another order"]
+    return replace(signature, classes=classes), []
 
 
-def _gives_probabilities(model: ModelProto, session: TrialSession, signature: Signature) -> bool:
+def _with_label(signature: Signature, graph: GraphProto) -> Signature:
+    """With the model's one label, and with its scores as the first output if there is one for each value of the label."""
+    whole = (spec for spec in signature.outputs if not spec.datatype.startswith(("FP", "BOOL")) and spec.shape[1:] in ((), (1,)))
+    labels = [label for spec in whole if (label := _label(graph, spec.name))]
+    if len(labels) != 1:
+        return signature
+    (label,) = labels
+    matrices = [spec for spec in signature.outputs if spec.datatype.startswith("FP") and len(spec.shape) == 2 and spec.shape[1] > 1]
+    fitting = [spec for spec in matrices if len(label.values) in (0, spec.shape[1])]
+    if not fitting:
+        return replace(signature, label=label) if label.values and label.output == signature.outputs[0].name else signature
+    if not label.values and len(signature.outputs) > 2:  # a bare ArgMax does not say that its output is the one with the classes
+        return signature
+    deciding = _origins(graph, label.output)
+    scores = next((spec for spec in fitting if deciding & _origins(graph, spec.name)), None)
+    if scores is None and not (label.values and len(fitting) == 1):
+        return signature
+    scores = scores or fitting[0]
+    values = label.values or tuple(map(str, range(scores.shape[1])))
+    return replace(signature, outputs=with_first(scores, signature.outputs), label=replace(label, values=values))
+
+
+def _origins(graph: GraphProto, name: str) -> set[str]:
+    """The tensors from which this one follows without a change of the best class, and the other outputs of their operators."""
+    nodes = list(sources(graph, name, _KEEPING_BEST))
+    origins = {name, *(each for node in nodes for each in node.output), *(node.input[0] for node in nodes if node.op_type in _KEEPING_BEST)}
+    looks_up = nodes and nodes[-1].op_type in ("ArrayFeatureExtractor", "Gather")
+    return origins | _origins(graph, nodes[-1].input[1]) if looks_up else origins
+
+
+def gives_probabilities(model: ModelProto, session: TrialSession, signature: Signature) -> bool:
     """Whether the scores come from a softmax or a sigmoid, or are a distribution for every row of a trial."""
     name = signature.outputs[0].name
     if not signature.outputs[0].datatype.startswith("FP"):

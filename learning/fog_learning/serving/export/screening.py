@@ -1,6 +1,7 @@
 """The check of an ONNX file before anything of it runs: it reads no other file, has standard operators only, and no request's values decide its cost.
 
-Because of the last rule, a trial with any values shows what rows of that shape cost. All errors are ConfigError.
+Because of the last rule, a trial with any values shows what rows of that shape cost. Its one exception is the selection by a mask, whose
+costliest case has a trial of its own (`varying_outputs`). All errors are ConfigError.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from onnx import FunctionProto, GraphProto, ModelProto, NodeProto, SparseTensorP
 from fog_common.errors import ConfigError
 from fog_learning.serving.export.graph import all_nodes, fed_inputs, protobuf_parts, subgraphs
 from fog_learning.serving.export.memory import live_bytes
+from fog_learning.serving.export.varying_outputs import MASKS
 
 _PASSING: Final = {"Identity", "Reshape", "Flatten", "Squeeze", "Unsqueeze", "Transpose", "Slice", "Split"}
 """Their outputs hold each string at most once."""
@@ -68,6 +70,9 @@ _SIZED_BY: Final = {
     for op in ops.split()
 }
 """Operator -> its inputs whose values decide the size of its output or the work for it."""
+_KEEPING_ORDER: Final = {"Concat", "Add", "Min", "Max"}
+_HANDING_ON: Final = {"Identity", "Cast", "Gather", "Slice", "Reshape", "Squeeze", "Unsqueeze"}
+"""A larger count gives no smaller result, as any input of the former operators or as the first of the latter."""
 
 
 def screen(content: bytes) -> tuple[int, int]:
@@ -87,7 +92,7 @@ def screen(content: bytes) -> tuple[int, int]:
             raise ConfigError("the model has functions of another opset than its own; export it with its functions inlined")
         inputs = {info.name for info in fed_inputs(model.graph)}
         final = {info.name for info in model.graph.output} - {name for node in all_nodes(model.graph.node) for name in node.input}
-        return _sizes(model, _check_flow(model.graph, inputs, {}, final))
+        return _sizes(model, _check_flow(model.graph, inputs, {}, final, _Selections()))
     except (onnx.checker.ValidationError, onnx.shape_inference.InferenceError, RuntimeError, ValueError, TypeError, LookupError) as error:
         raise ConfigError(f"the file is not valid ONNX: {error}") from None
 
@@ -128,10 +133,41 @@ def _expanded(nodes: Iterable[NodeProto], functions: Mapping[tuple[str, str, str
             yield from _expanded(function.node, functions, depth + 1)
 
 
-def _check_flow(graph: GraphProto, varying: set[str], constants: Mapping[str, TensorProto], final: Collection[str] = ()) -> set[str]:
+class _Selections:
+    """Follows what masks select. The count of a selection may decide sizes for as long as the largest selection gives the largest ones."""
+
+    def __init__(self) -> None:
+        self._selected: set[str] = set()
+        self._counts: set[str] = set()
+
+    def loses_bound(self, node: NodeProto, masks: bool) -> bool:
+        """Take the next node, and tell whether its outputs follow from a count in any other way. masks: it selects by a request's values."""
+        read = {name for each in all_nodes([node]) for name in each.input}
+        selected, counted = not self._selected.isdisjoint(read), not self._counts.isdisjoint(read)
+        hands_on = node.op_type in _HANDING_ON and self._counts.isdisjoint(node.input[1:])
+        if node.op_type in ("Shape", "Size"):
+            self._counts.update(node.output if selected else ())
+            return False
+        if counted and not selected and (hands_on or node.op_type in _KEEPING_ORDER):
+            self._counts.update(node.output)
+            return False
+        if masks or selected or counted:
+            self._selected.update(name for name in node.output if name)
+        return selected or counted
+
+    def read_inside(self, node: NodeProto) -> set[str]:
+        """The selections and counts that a branch or a loop takes, in which they are not followed."""
+        read = {name for each in all_nodes([node]) for name in each.input} if any(subgraphs(node)) else set()
+        return read & (self._selected | self._counts)
+
+
+def _check_flow(
+    graph: GraphProto, varying: set[str], constants: Mapping[str, TensorProto], final: Collection[str] = (), selections: _Selections | None = None
+) -> set[str]:
     """Refuse sizes, branches and loops that follow from a request's values.
 
     varying: names of tensors that do; those of the graph are added. final: outputs of the model that no operator reads.
+    selections: None in a branch or a loop, where nothing may select by a mask.
     """
     constants = {**constants, **{tensor.name: tensor for tensor in graph.initializer}}
     for node in graph.node:
@@ -139,6 +175,10 @@ def _check_flow(graph: GraphProto, varying: set[str], constants: Mapping[str, Te
             constants.update((node.output[0], each.t) for each in node.attribute if each.name == "value")
         decided = varying.intersection(node.input[_SIZED_BY.get(node.op_type, slice(0))])
         varies = node.op_type not in ("Shape", "Size") and not varying.isdisjoint(node.input)
+        if selections is not None:
+            masks = bool(decided) and node.op_type in MASKS
+            varies |= selections.loses_bound(node, masks)
+            decided = set() if masks else decided | selections.read_inside(node)
         loops = node.op_type == "Loop"
         if loops and not _is_bound(constants.get(node.input[0])):
             raise ConfigError(f"the model has a loop without a constant bound of at most {MOST_ITERATIONS} iterations")

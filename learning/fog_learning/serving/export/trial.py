@@ -13,12 +13,14 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.wire.media import ImageInput, TextInput
+from fog_common.wire.media import DeclaredImage, ImageInput, TextInput
 from fog_common.wire.serving import Datatype, ServedColumn, Signature, TensorSpec
 from fog_common.wire.types import MANY, Names
 from fog_common.wire.windows import Windowing
 from fog_learning.core.arrays import Array
 from fog_learning.data.served_columns import column_inputs
+from fog_learning.serving.export.class_output import class_output, with_first
+from fog_learning.serving.export.declarations import read_input
 from fog_learning.serving.export.scale import SCALE_INPUTS
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
@@ -86,7 +88,7 @@ def tried_signature(session: TrialSession) -> Signature:
             with suppress(ConfigError):
                 runs.append(_run_at(session, *sizes))
     outputs = tuple(_observed(spec, seen, batches) for spec, *seen in zip(session.outputs, *runs, strict=True))
-    classes, features = _names(session, "classes", outputs[0].shape[-1:]), _names(session, "features", inputs[0].shape[1:2])
+    (outputs, classes), features = _classes(session, outputs), _names(session, "features", inputs[0].shape[1:2])
     signature = Signature(inputs, outputs, classes, features, batches=batches, own_scale=session.own_scale, trial_length=length)
     signature = _with_media(session, _with_windows(session, signature))
     return _with_columns(session, replace(signature, probabilities=False) if classes else signature)
@@ -192,7 +194,12 @@ def _with_windows(session: TrialSession, signature: Signature) -> Signature:
 
 
 def _with_media(session: TrialSession, signature: Signature) -> Signature:
-    """Add the preprocessing of images or texts that the file's metadata describes, if its one input takes the result."""
+    """Add the preprocessing that the file's metadata describes. A declaration must fit the one input; what a job has noted is used if it does."""
+    if (found := read_input(session.metadata, signature.inputs)) is not None:
+        declared, fixed = found
+        if fixed != signature.inputs[0]:
+            raise ConfigError(f"the model declares an input of shape {list(fixed.shape)}, but leaves its size free; export it with that size")
+        return replace(signature, declared_image=declared) if isinstance(declared, DeclaredImage) else replace(signature, sound=declared)
     spec, *others = signature.inputs
     if others or spec.shape[:1] not in ((-1,), (1,)):
         return signature
@@ -205,6 +212,16 @@ def _with_media(session: TrialSession, signature: Signature) -> Signature:
         if spec.shape[1:] == (text.max_tokens,) and spec.datatype in ("INT32", "INT64", "FP32") and "tokenizer" in session.metadata:
             return replace(signature, text=text)
     return signature
+
+
+def _classes(session: TrialSession, outputs: tuple[TensorSpec, ...]) -> tuple[tuple[TensorSpec, ...], tuple[str, ...]]:
+    """(the outputs with that of the classes first, their names); no names unless the metadata's fit, and leave no doubt about the output."""
+    try:
+        scores, listed = class_output(msgspec.json.decode(session.metadata.get("classes", "[]")), outputs)
+        names: tuple[str, ...] = msgspec.convert(listed, Names)
+    except (ValueError, msgspec.MsgspecError, RecursionError):
+        return outputs, ()
+    return (with_first(scores, outputs), names) if names and (len(names),) == scores.shape[-1:] else (outputs, ())
 
 
 def _names(session: TrialSession, key: str, length: tuple[int, ...]) -> tuple[str, ...]:

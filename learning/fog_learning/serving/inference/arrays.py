@@ -36,6 +36,12 @@ def holds_nan(array: NDArray[Any]) -> bool:
 
 def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str:
     """Why the model does not take the values of this input, without one of them; '' if it does. array: of the input's shape."""
+    if (declared := signature.declared) and _has_unscaled_row(array, *declared.value_range):
+        low, high = declared.value_range
+        return (
+            f"input {name!r} holds unscaled whole numbers, but the model takes values from {low:.3g} to {high:.3g}; "
+            f"scale them as training did, or send the {signature.media_noun}'s file (with an older fogctl, upgrade it)"
+        )
     if not signature.columns and not (signature.finite and array.dtype.kind == "f" and np.count_nonzero(np.isfinite(array)) < array.size):
         return ""
     columns = next((columns for spec, columns in column_inputs(signature) if spec.name == name), ())
@@ -45,6 +51,13 @@ def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str:
     if array.shape[1:2] == (len(columns),):
         where = f"; column {printable(columns[np.argwhere(~np.isfinite(array))[0, 1]].name, 128)!r} needs a number in every row"
     return f"input {name!r} holds NaN or infinity, the model takes finite values only{where}"
+
+
+def _has_unscaled_row(array: NDArray[Any], low: float, high: float) -> bool:
+    """Whether a row has whole numbers well beyond the range, as raw pixels or samples have. Made-up noise has fractions."""
+    rows = array.reshape(len(array), -1)
+    beyond = rows[np.isfinite(peaks := rows.max(1)) & (peaks > high + (high - low))]
+    return bool((beyond == beyond.round()).all(1).any())
 
 
 def _columns_problem(columns: tuple[ServedColumn, ...], array: NDArray[Any]) -> str:

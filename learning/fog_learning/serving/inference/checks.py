@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from math import prod
 from typing import Final
 
+from msgspec.structs import replace
+
 from fog_common.wire.serving import Datatype, Signature, TensorSpec
 from fog_common.wire.text import printable
 from fog_learning.data.served_columns import fits
@@ -38,39 +40,47 @@ DTYPES: Final[dict[Datatype, str]] = {
 ITEM_BYTES: Final = {datatype: LENGTH_BYTES if datatype == "BYTES" else int(dtype[2]) for datatype, dtype in DTYPES.items()}
 """Of BYTES, the least."""
 MOST_MEDIA: Final = 256
-"""Images or texts of one request."""
+"""Files or texts of one request."""
 IMAGE_STARTS: Final = (b"\xff\xd8\xff", b"\x89PNG")
+FILE_STARTS: Final = (*IMAGE_STARTS, b"RIFF", b"RF64")
+HOW_TO_DECLARE: Final = (
+    "to send files, give a Learner `image` or `sound`, or push an ONNX file with --image or --sound; see `fogctl docs photos-and-sound`"
+)
 
 
 def request_problem(request: InferRequest, signature: Signature) -> str:
     """Why the model cannot take the request, for a person; '' if it can."""
     if is_media(request.inputs, signature):
         return _media_problem(request.inputs[0], signature) or _outputs_problem(request, signature)
-    given = {tensor.name: tensor for tensor in request.inputs}
+    given, padded = {tensor.name: tensor for tensor in request.inputs}, bool(signature.lengths)
     for spec in signature.inputs:
         if spec.name not in given or len(request.inputs) != len(signature.inputs):
             return f"the model takes the inputs {_names(signature.inputs)}, got {_names(request.inputs)}"
-        if problem := _tensor_problem(given[spec.name], spec):
-            return f"input {spec.name!r} {problem}"
-    if signature.batches and len(given) > 1 and len({tensor.shape[:1] for tensor in request.inputs}) > 1:
+        if problem := _tensor_problem(given[spec.name], replace(spec, shape=(-1, *spec.shape[1:])) if padded else spec):
+            may_be_files = given[spec.name].datatype == "BYTES" != spec.datatype and len(given) == 1 and not signature.features
+            return f"input {spec.name!r} {problem}" + (f"; {HOW_TO_DECLARE}" if may_be_files else "")
+    if padded and request.inputs[0].shape[0] > MOST_MEDIA:
+        return f"the request has {request.inputs[0].shape[0]} rows, and the limit for this model is {MOST_MEDIA}; send fewer at a time"
+    if (signature.batches or padded) and len(given) > 1 and len({tensor.shape[:1] for tensor in request.inputs}) > 1:
         return "all inputs must have the same number of rows"
     return _outputs_problem(request, signature)
 
 
 def is_media(inputs: Sequence[InferTensor], signature: Signature) -> bool:
-    """Whether a request has image files or texts, under any name, of which the node makes the model's numbers."""
+    """Whether a request has files or texts, under any name, of which the node makes the model's numbers."""
     return signature.takes_media and len(inputs) == 1 and inputs[0].datatype == "BYTES"
 
 
 def _media_problem(tensor: InferTensor, signature: Signature) -> str:
-    spec, kind = signature.inputs[0], "images" if signature.image else "texts"
+    spec, kind = signature.inputs[0], f"{signature.media_noun}s"
     if not tensor.shape or not tensor.shape[0] or tensor.shape[1:] not in ((), (1,)):
         return f"input {tensor.name!r} has shape {list(tensor.shape)}; that of {kind} is [their number]"
-    most = min(MOST_MEDIA, MAX_TENSOR_BYTES // (prod(spec.shape[1:]) * ITEM_BYTES[spec.datatype])) if signature.batches else 1
+    row_bytes = prod(spec.shape[1:]) * ITEM_BYTES[spec.datatype]
+    most = min(MOST_MEDIA, MAX_TENSOR_BYTES // row_bytes) if signature.batches or signature.lengths else 1
     if tensor.shape[0] > most:
         return f"the request has {tensor.shape[0]} {kind}, and the limit for this model is {most}; send fewer at a time"
     try:
-        (unpacked_bytes if signature.image else unpacked_texts)(tensor.data, tensor.shape[0])
+        (unpacked_bytes if signature.takes_files else unpacked_texts)(tensor.data, tensor.shape[0])
     except ValueError as error:
         return f"input {tensor.name!r} {error}"
     return ""
@@ -116,6 +126,11 @@ def _names(tensors: Sequence[InferTensor | TensorSpec]) -> str:
 def has_free_axes(signature: Signature) -> bool:
     """Whether a request decides the size of a run by more than its number of rows."""
     return any(-1 in spec.shape[signature.batches :] for spec in signature.inputs)
+
+
+def has_varying_cost(signature: Signature) -> bool:
+    """Whether the sizes or the values of a request decide the size of a run, by more than its number of rows."""
+    return has_free_axes(signature) or (not signature.batches and any(-1 in spec.shape for spec in signature.outputs))
 
 
 def is_classifier(signature: Signature) -> bool:

@@ -1,16 +1,19 @@
-"""The image files or texts of a request as the numbers that its model takes."""
+"""The image files, recordings or texts of a request as the numbers that its model takes."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fog_common.wire.media import DeclaredImage
 from fog_common.wire.serving import Signature
 from fog_learning.data.errors import DataError
 from fog_learning.data.pixels import BadImage, decoded
+from fog_learning.data.sound import BadSound, decoded_sound
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.serving.inference.messages import InferTensor, unpacked_bytes, unpacked_texts
@@ -18,24 +21,81 @@ from fog_learning.serving.inference.messages import InferTensor, unpacked_bytes,
 FORMATS: Final = ("JPEG", "PNG")
 MOST_PIXELS: Final = 25_000_000
 """As in fog_learning.data.pixels. Decoding takes 4 bytes for each."""
+MAX_SOUND_BYTES: Final = 1 << 30
+"""Of a file that a client reads."""
 
 
 def media_rows(tensor: InferTensor, signature: Signature, tokenizer: TextTokenizer | None, given_up: Callable[[], bool] = bool) -> NDArray[Any]:
-    """tensor: was checked. given_up: is asked before each image. DataError, which quotes nothing of the input."""
-    count, dtype = tensor.shape[0], DTYPES[signature.inputs[0].datatype]
+    """tensor: was checked. given_up: is asked before each file. DataError, which quotes nothing of the input."""
+    count, spec, noun = tensor.shape[0], signature.inputs[0], signature.media_noun
     if tokenizer is not None:
         texts = unpacked_texts(tensor.data, count)
         if empty := next((at for at, text in enumerate(texts, 1) if not text.strip()), 0):
             raise DataError(f"text {empty} is empty")
-        return tokenizer(texts).astype(dtype)
-    if not signature.image:
+        return tokenizer(texts).astype(DTYPES[spec.datatype])
+    if not signature.takes_files:
         raise DataError("this node has no tokenizer for the model")
-    rows = np.empty((count, *signature.image.shape), dtype)
+    rows = np.empty((count, *spec.shape[1:]), DTYPES[spec.datatype])
     for at, content in enumerate(unpacked_bytes(tensor.data, count)):
         if given_up():
-            raise DataError("the images were not decoded within the deadline")
+            raise DataError(f"the {noun}s were not decoded within the deadline")
         try:
-            rows[at] = decoded(content, signature.image, FORMATS, MOST_PIXELS)
-        except BadImage as error:
-            raise DataError(f"{f'image {at + 1}' if count > 1 else 'the image'} {error}") from None
+            rows[at] = _row(content, signature, FORMATS, MOST_PIXELS)
+        except (BadImage, BadSound) as error:
+            raise DataError(f"{f'{noun} {at + 1}' if count > 1 else f'the {noun}'} {error}") from None
     return rows
+
+
+def file_rows(sources: list[Path | bytes], signature: Signature, before: int = 0) -> NDArray[Any]:
+    """As `media_rows`, for the caller's own files, which may be larger and in any format of Pillow. before: files that came earlier. DataError."""
+    spec = signature.inputs[0]
+    rows = np.empty((len(sources), *spec.shape[1:]), DTYPES[spec.datatype])
+    for at, source in enumerate(sources):
+        try:
+            rows[at] = _row(source, signature)
+        except (BadImage, BadSound) as error:
+            raise DataError(f"{f'{signature.media_noun} {before + at + 1}' if isinstance(source, bytes) else source} {error}") from None
+    return rows
+
+
+def sound_bytes(file: Path) -> bytes:
+    """Raises BadSound."""
+    try:
+        if file.stat().st_size > MAX_SOUND_BYTES:
+            raise BadSound(f"has more than {MAX_SOUND_BYTES >> 20} MB; cut out the part that matters")
+        return file.read_bytes()
+    except OSError as error:
+        raise BadSound(f"cannot be read: {error.strerror}") from None
+
+
+def _row(source: Path | bytes, signature: Signature, *image_limits: Any) -> NDArray[Any]:
+    spec = signature.inputs[0]
+    if sound := signature.sound:
+        values = decoded_sound(source if isinstance(source, bytes) else sound_bytes(source), sound) * -sound.scale[0]
+        values = values.round().clip(*sound.scale) if spec.datatype == "INT16" else values
+    else:
+        image = signature.any_image
+        assert image is not None
+        values = decoded(source, image, *image_limits)
+        values = scaled_pixels(values, image) if isinstance(image, DeclaredImage) else values
+    return values.reshape(spec.shape[1:])
+
+
+def scaled_pixels(pixels: NDArray[Any], image: DeclaredImage) -> NDArray[Any]:
+    """Turn RGB or grey bytes of `image.shape` into the model's values and order of axes, in float32 and in the steps of torchvision."""
+    low, high = image.scale
+    values: NDArray[Any] = (pixels[::-1] if image.bgr else pixels).astype(np.float32) / np.float32(255 / (high - low)) + np.float32(low)
+    values = (values - _by_channel(image.mean, 0)) / _by_channel(image.std, 1)
+    return values.transpose(1, 2, 0) if image.channels_last else values
+
+
+def unscaled_pixels(row: NDArray[Any], image: DeclaredImage) -> NDArray[Any]:
+    """The reverse of `scaled_pixels`, in floats that are neither rounded nor clipped."""
+    low, high = image.scale
+    values = row.reshape(*image.size, image.channels).transpose(2, 0, 1) if image.channels_last else row.reshape(image.shape)
+    pixels: NDArray[Any] = (values * _by_channel(image.std, 1) + _by_channel(image.mean, 0) - low) * (255 / (high - low))
+    return pixels[::-1] if image.bgr else pixels
+
+
+def _by_channel(values: tuple[float, ...], default: float) -> NDArray[Any]:
+    return np.array(values or [default], np.float32)[:, None, None]

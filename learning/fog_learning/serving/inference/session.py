@@ -67,6 +67,7 @@ class ModelSession:
         self.signature = signature = release.export.signature
         self._graph, self._max_batch = graph, max_batch
         self._names = [spec.name for spec in signature.outputs]
+        self._pads = bool(signature.lengths)
         self._batch = 0, graph.options()
         """Number and options of the newest batch."""
         self._interrupted = 0
@@ -76,7 +77,7 @@ class ModelSession:
         self._self_test()
 
     def feed(self, inputs: Sequence[InferTensor], options: Terminable | None = None) -> Feed:
-        """Of a request that was checked. DataError for an image or a text that cannot be read."""
+        """Of a request that was checked. DataError for a file or a text that cannot be read."""
         if not is_media(inputs, self.signature):
             return feed_of(inputs)
         return {self.signature.inputs[0].name: media_rows(inputs[0], self.signature, self.tokenizer, lambda: bool(options and options.terminate))}
@@ -114,7 +115,9 @@ class ModelSession:
                 raise BadRun("its outputs hold NaN, so that they name no class")
             if size > MAX_TENSOR_BYTES:
                 raise BadRun(f"the outputs have more than {MAX_TENSOR_BYTES >> 20} MB")
-        return parts[0] if len(parts) == 1 else [np.concatenate(pieces) for pieces in zip(*parts, strict=True)]
+        if len(parts) == 1:
+            return parts[0]
+        return _padded(parts) if self._pads else [np.concatenate(pieces) for pieces in zip(*parts, strict=True)]
 
     def seconds(self, feed: Feed) -> float:
         """CPU seconds of the graph alone."""
@@ -122,8 +125,8 @@ class ModelSession:
 
     def _pieces(self, feed: Feed) -> list[Feed]:
         """The memory of a run grows with its rows, so a long request is cut."""
-        most = self._max_batch
-        if not self.signature.batches or _rows(feed) <= most:
+        most = 1 if self._pads else self._max_batch
+        if not (self.signature.batches or self._pads) or _rows(feed) <= most:
             return [feed]
         return [{name: array[first : first + most] for name, array in feed.items()} for first in range(0, _rows(feed), most)]
 
@@ -141,6 +144,19 @@ class ModelSession:
             feed[spec.name] = np.full(shape, TRIAL_WORD, object) if spec.datatype == "BYTES" else values.astype(DTYPES[spec.datatype])
         if any(map(holds_nan, self.run(feed))):
             raise OpError("its outputs hold NaN")
+
+
+def _padded(rows: list[list[NDArray[Any]]]) -> list[NDArray[Any]]:
+    """Join the outputs of single rows, with zeros behind those that are shorter along the second axis. BadRun if that gets too large."""
+    by_output = list(zip(*rows, strict=True))
+    longest = [max(parts, key=lambda part: part.size) for parts in by_output]
+    if len(rows) * sum(part.nbytes for part in longest) > MAX_TENSOR_BYTES:
+        raise BadRun(f"the outputs have more than {MAX_TENSOR_BYTES >> 20} MB")
+    outputs = [np.full((len(rows), *part.shape[1:]), "" if part.dtype == object else 0, part.dtype) for part in longest]
+    for output, parts in zip(outputs, by_output, strict=True):
+        for at, part in enumerate(parts):
+            output[(slice(at, at + 1), *(slice(length) for length in part.shape[1:]))] = part
+    return outputs
 
 
 def _rows(feed: Feed) -> int:

@@ -1,0 +1,174 @@
+"""Decode one WAV file and fit it to a model's input, with numpy alone."""
+
+from __future__ import annotations
+
+import struct
+from functools import lru_cache
+from math import ceil, gcd
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
+
+from fog_common.wire.media import MAX_RATE, SoundInput
+from fog_learning.data.errors import DataError
+
+Array = np.ndarray[Any, Any]
+
+PCM, FLOAT, EXTENSIBLE = 1, 3, 0xFFFE
+"""Tags of WAV formats."""
+MAX_CHUNKS: Final = 1000
+MAX_RATIO: Final = 64
+"""Of a file's rate to the model's. The low-pass filter grows with it."""
+UNKNOWN_SIZE: Final = 0x7FFF0000
+"""A recorder that writes into a pipe cannot go back to fill in the size, and leaves 0 or one of at least this."""
+MAX_PEAK: Final = 16.0
+"""Float samples lie from -1 to 1, and a little beyond where they would clip."""
+ZERO_CROSSINGS, ROLLOFF, KAISER_BETA = 32, 0.94, 9.0
+"""Of the resampling filter. It is flat up to 85 % of the lower Nyquist frequency, and damps by 80 dB from 103 %."""
+MAX_PHASES: Final = 1024
+"""Positions between two samples for which the filter is computed. Usual pairs of rates need fewer; others take the nearest."""
+BLOCK_VALUES: Final = 1 << 18
+
+_OTHER_FORMATS: Final = {
+    b"fLaC": "FLAC",
+    b"OggS": "Ogg",
+    b"ID3": "MP3",
+    b"\xff\xfb": "MP3",
+    b"\xff\xf3": "MP3",
+    b"\x1aE\xdf\xa3": "WebM",
+    b"FORM": "AIFF",
+}
+_CONVERT: Final = "convert it, as with `ffmpeg -i FILE out.wav`"
+
+
+class BadSound(DataError):
+    """The text goes on after the recording's name, and quotes nothing of its samples."""
+
+
+class Recording(NamedTuple):
+    """A WAV file whose header is checked."""
+
+    rate: int
+    channels: int
+    sample_bytes: int
+    floats: bool
+    data: memoryview
+
+    @property
+    def frames(self) -> int:
+        return len(self.data) // (self.channels * self.sample_bytes)
+
+    @property
+    def seconds(self) -> float:
+        return self.frames / self.rate
+
+
+def decoded_sound(content: bytes, wanted: SoundInput) -> Array:
+    """Return `wanted.length` float32 samples from -1 to 1: the file's start in mono at the wanted rate, then silence. Raises BadSound."""
+    recording = read_wav(content)
+    if recording.rate > MAX_RATIO * wanted.rate:
+        raise BadSound(f"has {recording.rate} samples a second, over {MAX_RATIO} times the model's {wanted.rate}; resample it")
+    needed = ceil(wanted.length * recording.rate / wanted.rate) + _filter_reach(recording.rate, wanted.rate) + 1
+    samples = _mono(recording, min(needed, recording.frames))
+    if recording.rate != wanted.rate:
+        samples = _resampled(samples, recording.rate, wanted.rate, wanted.length)
+    return np.pad(samples[: wanted.length], (0, max(0, wanted.length - len(samples))))
+
+
+def read_wav(content: bytes) -> Recording:
+    """Read the header, and find the samples. Raises BadSound."""
+    if not content.startswith((b"RIFF", b"RF64")) or not b"WAVE".startswith(content[8:12]):
+        raise BadSound(_not_wav(content))
+    at, header = 12, None
+    for _ in range(MAX_CHUNKS):
+        if at + 8 > len(content):
+            raise BadSound("is truncated or damaged before its samples; copy or send all of it")
+        name, size = struct.unpack_from("<4sI", content, at)
+        rest = memoryview(content)[at + 8 :]
+        if name == b"fmt ":
+            header = bytes(rest[: min(size, 40)])
+        elif name == b"data" and header is not None:
+            return _recording(header, _samples(rest, size))
+        at += 8 + size + size % 2
+    raise BadSound("is damaged; save it again")
+
+
+def _not_wav(content: bytes) -> str:
+    if not content:
+        return "is empty"
+    kind = "MP4" if content[4:8] == b"ftyp" else next((name for start, name in _OTHER_FORMATS.items() if content.startswith(start)), None)
+    return f"is {kind}, not WAV; {_CONVERT}" if kind else "is not a WAV file"
+
+
+def _samples(rest: memoryview, size: int) -> memoryview:
+    """rest: the file behind the header of the data chunk, which gives that size."""
+    only_tags_follow = bytes(rest[:4]).lower() in (b"list", b"id3 ")
+    if size >= UNKNOWN_SIZE or (size == 0 and not only_tags_follow):
+        return rest
+    if size > len(rest):
+        raise BadSound(f"is truncated: it has {len(rest)} of {size} bytes of samples; copy or send all of it")
+    return rest[:size]
+
+
+def _recording(header: bytes, data: memoryview) -> Recording:
+    if len(header) < 16:
+        raise BadSound("is damaged in its header; save it again")
+    tag, channels, rate, _, frame_bytes, bits = struct.unpack_from("<HHIIHH", header)
+    if tag == EXTENSIBLE and len(header) >= 26:
+        (tag,) = struct.unpack_from("<H", header, 24)
+    if tag not in (PCM, FLOAT):
+        raise BadSound(f"is compressed (WAV format {tag}), and only PCM and floats are read; {_CONVERT}")
+    sample_bytes = frame_bytes // channels if channels and frame_bytes % channels == 0 else 0
+    if sample_bytes not in ((1, 2, 3, 4) if tag == PCM else (4, 8)) or not 0 < bits <= 8 * sample_bytes or not 0 < rate <= MAX_RATE:
+        raise BadSound(f"has an unusable header (channels: {channels}, bits: {bits}, rate: {rate}); save it again with 16 bits")
+    if len(data) < frame_bytes:
+        raise BadSound("has no samples")
+    return Recording(rate, channels, sample_bytes, tag == FLOAT, data)
+
+
+def _mono(recording: Recording, frames: int) -> Array:
+    """The mean of the channels in the first frames, as float32."""
+    width, count = recording.sample_bytes, frames * recording.channels
+    if recording.floats:
+        values = np.frombuffer(recording.data, f"<f{width}", count)
+        if not np.abs(values).max() <= MAX_PEAK:  # also true of NaN
+            raise BadSound("holds floats that are not finite, or far outside -1 to 1; save it with 16 bits, or scale it")
+    elif width == 1:
+        values = (np.frombuffer(recording.data, np.uint8, count) - np.float32(128)) / 128
+    else:  # as the upper bytes of 32 bits, which keeps the sign
+        wide = np.zeros((count, 4), np.uint8)
+        wide[:, 4 - width :] = np.frombuffer(recording.data, np.uint8, count * width).reshape(count, width)
+        values = wide.view("<i4").astype(np.float32) / 2**31
+    mono: Array = values.reshape(frames, recording.channels).mean(1, dtype=np.float32)
+    return mono
+
+
+def _resampled(samples: Array, rate: int, new_rate: int, max_length: int) -> Array:
+    """Each new sample is the sum of the old ones around its position, weighted by a windowed sinc that is also the low-pass."""
+    filters, reach = _filters(rate, new_rate), _filter_reach(rate, new_rate)
+    phases = len(filters)
+    windows = sliding_window_view(np.pad(samples, (reach, reach + 1)), 2 * reach + 1)
+    result = np.empty(min(max_length, ceil(len(samples) * new_rate / rate)), np.float32)
+    step = max(1, BLOCK_VALUES // filters.shape[1])
+    for first in range(0, len(result), step):
+        numbers = np.arange(first, min(first + step, len(result)), dtype=np.int64)
+        before, phase = np.divmod((numbers * (rate * phases) + new_rate // 2) // new_rate, phases)
+        result[numbers] = np.einsum("ij,ij->i", windows[before], filters[phase])
+    return result
+
+
+def _filter_reach(rate: int, new_rate: int) -> int:
+    """Old samples on each side that count for a new one."""
+    return ceil(ZERO_CROSSINGS * max(1.0, rate / new_rate) / ROLLOFF)
+
+
+@lru_cache(maxsize=4)
+def _filters(rate: int, new_rate: int) -> Array:
+    """(phases, taps): the weights for each position between two old samples. The more a filter damps, the fewer positions it needs."""
+    reach, cutoff = _filter_reach(rate, new_rate), ROLLOFF * min(1.0, new_rate / rate)
+    phases = min(new_rate // gcd(rate, new_rate), MAX_PHASES // max(1, rate // new_rate))
+    distances = np.arange(-reach, reach + 1) - np.arange(phases)[:, None] / phases
+    window = np.i0(KAISER_BETA * np.sqrt(np.maximum(0, 1 - (distances / reach) ** 2)))
+    weights = np.sinc(cutoff * distances) * window
+    return np.asarray(weights / weights.sum(1, keepdims=True), np.float32)

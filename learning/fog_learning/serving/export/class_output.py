@@ -1,0 +1,45 @@
+"""Which output of a model has the scores of the classes that its metadata names. It is never guessed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from fog_common.wire.serving import TensorSpec
+from fog_common.wire.text import printable
+
+
+def class_output(classes: Any, outputs: Sequence[TensorSpec], settled: bool = False) -> tuple[TensorSpec, Any]:
+    """Return the output and its names, which are unchecked.
+
+    Args:
+        classes: The value of the metadata: the names, or `{OUTPUT: names}`.
+        outputs: Of the model. Names without an output belong to the first, if no other could have them.
+        settled: The graph shows that the first output has the scores.
+
+    Raises:
+        ValueError: The output is unknown or ambiguous.
+    """
+    by_name = {spec.name: spec for spec in outputs}
+    if isinstance(classes, dict) and any(isinstance(names, list | tuple | dict) for names in classes.values()):
+        (output, names), *others = classes.items()
+        if others:
+            raise ValueError("it names several outputs, and only one can have the classes")
+        if output not in by_name:
+            raise ValueError(f"the model has no output {printable(str(output), 60)!r}, only {_listed(outputs)}")
+        return by_name[output], names
+    count = len(classes) if isinstance(classes, list | tuple | dict) else None
+    fitting = [spec for spec in outputs if spec.shape[-1:] == (count,)]
+    if fitting and fitting != [outputs[0]] and not settled:
+        raise ValueError(
+            f'it does not say which output has the classes, and fits {_listed(fitting)}; write {{"OUTPUT": names}}, or push with --classes'
+        )
+    return outputs[0], classes
+
+
+def with_first(first: TensorSpec, outputs: Sequence[TensorSpec]) -> tuple[TensorSpec, ...]:
+    return (first, *(spec for spec in outputs if spec.name != first.name))
+
+
+def _listed(outputs: Sequence[TensorSpec]) -> str:
+    return printable(", ".join(repr(spec.name) for spec in outputs), 120)

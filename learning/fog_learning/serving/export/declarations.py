@@ -1,0 +1,113 @@
+"""What an ONNX file declares in its metadata: that it takes an image or a sound, and which output has the classes. All errors are ConfigError."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from math import prod
+from typing import Any, Final
+
+import numpy as np
+from onnx import ModelProto, TensorProto, ValueInfoProto, helper
+
+from fog_common.errors import ConfigError
+from fog_common.mismatch import suggest
+from fog_common.wire.media import DeclaredImage, SoundInput
+from fog_common.wire.serving import Datatype, TensorSpec
+from fog_learning.core.arrays import Array
+from fog_learning.serving.export.graph import fed_inputs
+from fog_learning.serving.export.scale_check import check_scale
+from fog_learning.serving.export.varying_outputs import add_lengths
+from fog_learning.serving.inference.checks import DTYPES, ITEM_BYTES
+from fog_learning.serving.inference.declared import declared_input, plain
+from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
+
+PREFIX: Final = "foglearn."
+"""Of the keys of a declaration. Release 0.2.0 reads the key `image`, and would ignore a scale in it."""
+KINDS: Final = ("image", "sound")
+_DATATYPES: Final[dict[int, Datatype]] = {helper.np_dtype_to_tensor_dtype(np.dtype(dtype)): name for name, dtype in DTYPES.items()}
+
+
+def declare(
+    proto: ModelProto, *, classes: Mapping[str, Sequence[str]] | None = None, image: Any = None, sound: Any = None, example: Array | None = None
+) -> None:
+    """Complete the export of a Learner: write its declarations, and add the lengths of outputs that vary.
+
+    Args:
+        proto: The model, which is changed.
+        classes: The names of the classes, by the one output that has their scores.
+        image: What the Learner declares, unchecked; None for nothing.
+        sound: The same.
+        example: Rows of the input, with which the declared scale is compared.
+    """
+    declared = write_input(proto, image, sound)
+    if declared is not None and example is not None:
+        check_scale(declared, example)
+    if classes:
+        write_classes(proto, classes)
+    add_lengths(proto)
+
+
+def write_input(proto: ModelProto, image: Any, sound: Any) -> DeclaredImage | SoundInput | None:
+    """Check a declaration, and put it in place of the file's own."""
+    given = {PREFIX + kind: json.dumps(plain(keys)) for kind, keys in zip(KINDS, (image, sound), strict=True) if keys is not None}
+    if not given:
+        return None
+    replaced = (*KINDS, *(PREFIX + kind for kind in KINDS))
+    helper.set_model_props(proto, {key: value for key, value in _metadata(proto).items() if key not in replaced} | given)
+    return fix_input(proto)
+
+
+def write_classes(proto: ModelProto, classes: Sequence[str] | Mapping[str, Sequence[str]]) -> None:
+    """classes: the names, or those by their output. The only output needs no name, and release 0.2.0 reads them only without it."""
+    if isinstance(classes, Mapping) and list(classes) == [info.name for info in proto.graph.output]:
+        (classes,) = classes.values()
+    value = {output: list(names) for output, names in classes.items()} if isinstance(classes, Mapping) else list(classes)
+    helper.set_model_props(proto, _metadata(proto) | {"classes": json.dumps(value, ensure_ascii=False, separators=(",", ":"))})
+
+
+def fix_input(proto: ModelProto) -> DeclaredImage | SoundInput | None:
+    """Give the free axes of a row the sizes that the file declares, and return its declaration."""
+    inputs = fed_inputs(proto.graph)
+    if (found := read_input(_metadata(proto), tuple(map(tensor_spec, inputs)))) is None:
+        return None
+    declared, spec = found
+    for dim, length in zip(inputs[0].type.tensor_type.shape.dim[1:], spec.shape[1:], strict=True):
+        dim.dim_value = length
+    return declared
+
+
+def read_input(metadata: Mapping[str, str], inputs: tuple[TensorSpec, ...]) -> tuple[DeclaredImage | SoundInput, TensorSpec] | None:
+    """Return what `declared_input` does for a file's metadata; None if that declares nothing."""
+    for kind in KINDS:
+        if isinstance(keys := _json(metadata.get(kind, "")), dict) and keys.keys() & {"scale", "mean", "std", "bgr", "rate"}:
+            raise ConfigError(f"the metadata `{kind}` of the model is not where a declaration is read; rename the key to `{PREFIX}{kind}`")
+    kinds = [key.removeprefix(PREFIX) for key in metadata if key.startswith(PREFIX)]
+    if unknown := next((kind for kind in kinds if kind not in KINDS), None):
+        raise ConfigError(f"the metadata `{PREFIX}{unknown[:60]}` of the model: {suggest(unknown, list(KINDS))}")
+    if len(kinds) > 1:
+        raise ConfigError("the model declares both `image` and `sound`; its one input is one of them")
+    if not kinds:
+        return None
+    declared, spec = declared_input(kinds[0], _json(metadata[PREFIX + kinds[0]]), inputs)
+    if prod(spec.shape[1:]) * ITEM_BYTES[spec.datatype] > MAX_TENSOR_BYTES:
+        raise ConfigError(f"{kinds[0]}: one example of shape {list(spec.shape[1:])} has more than the {MAX_TENSOR_BYTES >> 20} MB of a request")
+    return declared, spec
+
+
+def tensor_spec(info: ValueInfoProto) -> TensorSpec:
+    """An input or output as the file declares it."""
+    tensor = info.type.tensor_type
+    datatype = _DATATYPES.get(tensor.elem_type, _DATATYPES[TensorProto.STRING])
+    return TensorSpec(info.name, datatype, tuple(dim.dim_value if dim.dim_value > 0 else -1 for dim in tensor.shape.dim))
+
+
+def _metadata(proto: ModelProto) -> dict[str, str]:
+    return {each.key: each.value for each in proto.metadata_props}
+
+
+def _json(text: str) -> Any:
+    try:
+        return json.loads(text)
+    except (ValueError, RecursionError):
+        return None

@@ -1,0 +1,65 @@
+"""Notice a declared scale that a Learner's example input evidently contradicts. The errors quote no value of the example."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import numpy as np
+
+from fog_common.errors import ConfigError
+from fog_common.wire.media import DeclaredImage, SoundInput
+from fog_learning.core.arrays import Array
+from fog_learning.serving.inference.media import unscaled_pixels
+
+NOISE_REACH: Final = 10.0
+"""torch.randn stays below it, so a made-up example within it says nothing."""
+MARGIN: Final = 64
+"""Grey levels by which augmentation may leave the range."""
+MIN_CORRELATION: Final = 0.5
+"""Of neighbouring pixels in a photo. In noise it is 0."""
+
+
+def check_scale(declared: DeclaredImage | SoundInput, example: Array) -> None:
+    """example: rows of the input. Raises ConfigError. Zeros and noise contradict nothing, unless the noise is far too large."""
+    values = np.nan_to_num(example[:8].astype(np.float64))
+    low, high = declared.value_range
+    kind, evidence = "image" if isinstance(declared, DeclaredImage) else "sound", None
+    if not values.size or not np.ptp(values):
+        return
+    if np.abs(values).max() > NOISE_REACH * max(1.0, -low, high):
+        evidence = "has far larger values"
+    elif isinstance(declared, DeclaredImage):
+        evidence = _photo_evidence(declared, values)
+    elif high > 1 and np.abs(values).max() <= 1 and (values % 1).any() and _are_whole(values * 32768):
+        evidence = "has samples from -1 to 1"
+    if evidence is not None:
+        keys = "scale, mean and std" if kind == "image" else "scale"
+        raise ConfigError(
+            f"{kind}.scale: the declaration gives values from {low:.5g} to {high:.5g}, but the example input {evidence}; "
+            f"declare the {keys} with which the model is trained"
+        )
+
+
+def _photo_evidence(image: DeclaredImage, values: Array) -> str | None:
+    pixels = np.stack([unscaled_pixels(row, image) for row in values])
+    if not _look_like_photos(pixels):
+        return None
+    if pixels.min() < -MARGIN or pixels.max() > 255 + MARGIN:
+        return "has values well outside that range"
+    if _are_whole(pixels):
+        return None
+    if values.min() >= 0 and values.max() <= 1 and _are_whole(values * 255):
+        return "has pixels from 0 to 1"
+    return "spans only a few grey levels of that range" if np.ptp(pixels) < 8 else None
+
+
+def _look_like_photos(pixels: Array) -> bool:
+    """pixels: (rows, channels, height, width)."""
+    centred = pixels - pixels.mean((2, 3), keepdims=True)
+    energy = float(np.square(centred).sum())
+    enough_pixels = pixels[0, 0].size >= 64
+    return enough_pixels and energy > 1e-6 and float((centred[..., 1:] * centred[..., :-1]).sum()) > MIN_CORRELATION * energy
+
+
+def _are_whole(values: Array) -> bool:
+    return bool(np.abs(values - np.round(values)).max() < 0.01)
