@@ -75,6 +75,7 @@ nav:
           - how-to/use-a-result.md
           - how-to/registry.md
           - how-to/serve.md
+          - how-to/photos-and-sound.md
           - how-to/roll-out.md
           - how-to/drift.md
           - how-to/loop.md

@@ -10,8 +10,8 @@ import msgspec
 from blake3 import blake3
 from msgspec import UNSET
 
-from fog_common import __version__
 from fog_common.errors import ConfigError
+from fog_common.program.version import VERSION
 from fog_learning.job.sections import JobFile
 from fog_learning.training.export_trial import is_enabled
 from fog_sim.runs.store import cache_folder
@@ -25,7 +25,7 @@ class ExportTrials:
         self._marker: Path | None = None
         if job.learner is not UNSET and job.learner.project and is_enabled():
             with contextlib.suppress(ConfigError):  # a folder that is too large to ship can still be simulated
-                code = [__version__, os.environ.get("FOGLEARN_PYTHON"), job.learner, project_files(Path(job.learner.project))]
+                code = [VERSION, os.environ.get("FOGLEARN_PYTHON"), job.learner, project_files(Path(job.learner.project))]
                 self._marker = cache_folder("export-trials") / blake3(msgspec.msgpack.encode(code, order="sorted")).hexdigest()
 
     def has_passed(self) -> bool:

@@ -19,7 +19,7 @@ class Faulty(Linear):
             context.data("photos")
 
     def num_examples(self):
-        return 0 if self.how == "empty" else super().num_examples()
+        return -1 if self.how == "miscounts" else super().num_examples()
 
     def train(self, weights, round):
         weights, metrics = super().train(weights, round)

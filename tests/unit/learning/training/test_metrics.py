@@ -76,18 +76,19 @@ def test_metrics_are_named_for_the_protocols():
     ("metrics", "training", "text"),
     [
         (0.5, False, "a float as metrics"),
-        ({"f1": float("nan")}, False, "nan as the metric 'f1'"),
+        ({"tp": Count("nan")}, False, "as the metric 'tp'"),
         ({"loss": torch.tensor(float("inf"))}, True, "as the metric 'loss'"),
         ({"f1": "0.5"}, False, "'0.5' as the metric 'f1'"),
         ({"f1": np.array("0.5")}, False, "as the metric 'f1'"),
-        ({"f1": None}, False, "None as the metric"),
+        ({"loss": None}, True, "None as the metric"),
         ({"f1": 1j}, False, "1j as the metric"),
         ({"f1": [0.5]}, False, "[0.5] as the metric"),
         ({"f1": np.ones(1)}, False, "an array of shape (1,)"),
         ({"f1": 1e31}, False, "up to 1e+30"),
         ({"f1": 10**5000}, False, "beyond 1e+30"),
         ({3: 0.5}, False, "a metric named 3"),
-        ({"val/acc": 0.5}, True, "a metric named 'val/acc'"),
+        ({"1st": 0.5}, True, "a metric named '1st'"),
+        ({"val/acc": 0.5, "val acc": 0.5}, False, "both be shown as 'val_acc'"),
         ({"examples": 5}, False, "means something else"),
         ({"train_acc": 5}, False, "means something else"),
         ({"acc": 1, "train_acc": 1}, True, "both be shown as 'train_acc'"),
@@ -102,6 +103,15 @@ def test_metrics_are_named_for_the_protocols():
 def test_what_is_no_metric_is_refused(metrics, training, text):
     with pytest.raises(ValueError, match=re.escape(text)):
         as_numbers(metrics, training)
+
+
+def test_signs_in_a_name_become_underscores():
+    assert [*as_numbers({"val/acc": 1, "mAP@0.5": 1, "top-1 (%)": 1, "a__b_": 1}, False)] == ["val_acc", "mAP_0_5", "top_1", "a__b_"]
+
+
+@pytest.mark.parametrize("value", [None, float("inf"), np.float32("nan"), torch.tensor(0) / 0], ids=repr)
+def test_a_mean_without_a_value_is_nan(value):
+    assert np.isnan(as_numbers({"auc": value}, False)["auc"])
 
 
 def test_no_metric_can_hide_behind_a_column_of_the_history():

@@ -41,7 +41,7 @@ def written(folder, body, slots=(0,), **options) -> LearnerBackend:
     [
         ("imports", ["package a_package_that_nobody_has is not installed", line_of("import a_package")]),
         ("reads", ["data set photos not found", "`datasets:`", line_of("context.data")]),
-        ("empty", ["num_examples returned 0"]),
+        ("miscounts", ["num_examples returned -1"]),
         ("raises", ["train raised ValueError: cannot reshape", line_of("reshape(3)"), "np.zeros(2).reshape(3)"]),
         ("exits", ["train called exit(3)", line_of("sys.exit")]),
         ("dies", ["exited with code 7 in train", "its last output: going down"]),
