@@ -71,6 +71,13 @@ class SharedWeights(Struct, frozen=True):
     """Those that no optimiser trains."""
 
 
+class FlowerStrategy(Struct, frozen=True):
+    """One of Flower's built-in strategies, as a node has found it in the job's ServerApp. `fog_learning.job.flower` checks it."""
+
+    name: Annotated[str, Meta(pattern=r"^[A-Za-z]{1,40}\Z")]
+    arguments: Annotated[dict[Annotated[str, Meta(pattern=r"^[a-z_0-9]{1,40}\Z")], Finite], Meta(max_length=16)] = {}
+
+
 class LearnerCosts(Struct, frozen=True):
     """What the preflight of a Learner has measured on one node."""
 
@@ -126,6 +133,8 @@ class ExampleSet(Struct, frozen=True):
     image: ImageInput | UnsetType = UNSET
     text: TextInput | UnsetType = UNSET
     """Both as in Inputs."""
+    flower: FlowerStrategy | UnsetType = UNSET
+    """Of a job with a Flower app that has a server."""
 
 
 class Scale(Struct, frozen=True):

@@ -81,6 +81,9 @@ def unequal_learners(job: Job, registry: Registry) -> str:
     if len(groups := _groups(reports, lambda report: report.base)) > 1:
         each = "; ".join(f"{reports[nodes[0]].base or 'none'} on {listed(nodes, 4)}" for nodes in groups)
         return f"the frozen base is not the same on all nodes: {each}; {SAME_BASE}"
+    rows = [count for worker in _workers(job, registry).values() if worker.examples for count in worker.examples.rows.values()]
+    if rows and not any(rows):
+        return "num_examples is 0 on every node, so there is nothing to train on; check where the Learner looks for its data"
     return ""
 
 
