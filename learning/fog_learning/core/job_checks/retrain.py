@@ -12,7 +12,7 @@ from fog_learning.job.sections import JobFile
 def check_retrain(job: JobFile, method: Method) -> None:
     """Raise ConfigError, which begins with the key at fault, if the job cannot start from a version or has no rows to go on with."""
     assert job.retrain is not UNSET
-    if not method.gives_model or job.models:
+    if not method.gives_model or method.branches or job.models:
         key = "models" if job.models else "method.name"
         raise ConfigError(f"{key}: this does not go with `retrain`, which starts one common model from a version; remove one of the two")
     if job.retrain.old_rows:
