@@ -31,7 +31,7 @@ def ended(process):
 def fleet(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(PROJECT), prepend=os.pathsep)
-        options = {"allow_models": ["linear", "faulty"], "spawner": ""}
+        options = {"allow_models": ["linear", "faulty", "uneven"], "spawner": ""}
         with Fleet(tmp_path_factory.mktemp("fleet"), 2, agent_options=options) as fleet, fleet.client(30.0) as client:
             fleet.wait_for_nodes(client, 3)
             yield fleet, client
@@ -84,3 +84,11 @@ def test_a_server_needs_no_code_and_a_learner_ends_with_its_worker(fleet):
     trainer.kill()
     fleet.until(client, job, lambda status: ended(learner) and ended(helper), "end of the Learner")
     fleet.cancel(client, job)
+
+
+def test_a_warning_of_the_last_round_is_in_the_last_status(fleet):
+    fleet, client = fleet
+    spec = installed(learner_spec("uneven:Uneven", {"arguments": {"how": "idle", "slots": [0]}}, name="idle"), "agent-2")
+    job = client.request("job.submit", spec=spec | {"evaluation": {"where": "none"}})["job"]
+    (warning,) = fleet.until(client, job, lambda status: status["state"] == "finished", "finished")["warnings"]
+    assert warning.startswith("agent-2: a round of training changed no weight")
