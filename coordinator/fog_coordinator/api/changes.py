@@ -25,6 +25,7 @@ from fog_coordinator.placement import planner
 from fog_coordinator.serving.lifecycle import check_service
 from fog_coordinator.state.jobs import Job
 from fog_learning.core.registry import rounds_of
+from fog_learning.job.flower import as_submitted
 from fog_learning.job.sections import job_spec
 
 MAX_SPEC_BYTES: Final = 64 * 1024
@@ -42,7 +43,7 @@ def submit(core: Core, now: float, user: str, id: str, question: SubmitJob) -> S
     planner.check(file, method)
     for job in core.book.jobs:
         if job.token == token:
-            if unpinned(job.spec) != unpinned(job_spec(file)):
+            if as_submitted(unpinned(job.spec)) != as_submitted(unpinned(job_spec(file))):
                 raise ConfigError(f"token: it was used for another job ({job.id}); choose a new one")
             return Submitted(job=job.id, state=status.shown_state(core, job), repeated=True)
     file, files = pin(file, method, core.models)

@@ -11,6 +11,7 @@ from fog_common.wire.types import FEW
 from fog_coordinator.lifecycle import admission
 from fog_coordinator.lifecycle.consistency import agree, lost_columns, note_scales
 from fog_coordinator.lifecycle.fleet_state import FleetState
+from fog_coordinator.lifecycle.flower import strategy_note, take_flower_strategy
 from fog_coordinator.lifecycle.frozen import agree_on_base
 from fog_coordinator.lifecycle.pausing import go_on
 from fog_coordinator.lifecycle.preflight import deserted, missing, preflight
@@ -110,6 +111,9 @@ class Settling:
                 fleet_state.raise_view(now, job, text)  # the workers' job file has changed, if not their table
                 return True
             try:
+                if amended := take_flower_strategy(entry, fleet_state.registry):
+                    fleet_state.raise_view(now, job, amended)
+                    return True
                 job.inputs = job.inputs or encoded_inputs(job, fleet_state.registry, fleet_state.credentials.keys)
             except ConfigError as error:
                 return self._refuse(now, entry, [str(error)])
@@ -123,5 +127,5 @@ class Settling:
                 fleet_state.log(now, job, text)
             nodes = len(job.participants())
             passed = f"{nodes - len(without)} of {nodes} nodes, without {', '.join(without)}" if without else f"{nodes} nodes"
-            fleet_state.log(now, job, f"preflight passed on {passed}: {'training' if job.rounds else 'the job'} begins")
+            fleet_state.log(now, job, f"preflight passed on {passed}: {'training' if job.rounds else 'the job'} begins{strategy_note(entry)}")
         return True

@@ -183,6 +183,9 @@ class Entry:
         """Any seat may have changed."""
         self.unsettled = self.indexed = None
 
+    def replace_spec(self, spec: dict[str, Any]) -> None:
+        self.job.spec, self._read = spec, None
+
     def _checked(self) -> tuple[JobFile, Method]:
         if self._read is None:
             try:

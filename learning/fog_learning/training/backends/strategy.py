@@ -20,6 +20,7 @@ from fog_common.wire.tensors import Buffer
 from fog_learning.core.arrays import Arrays as Stored
 from fog_learning.core.backend import Backend, OpResult
 from fog_learning.core.registry import plan_of
+from fog_learning.job.flower import is_built_in
 from fog_learning.job.sections import JobFile
 from fog_learning.models import is_allowed
 from fog_learning.strategies import custom
@@ -90,7 +91,7 @@ class StrategyProcess(Strategy):
     @cached_property
     def _reference(self) -> str:
         reference = self._section.factory or self._entry_point()
-        if not self._shipped and not is_allowed(reference, self._allow_models):
+        if not self._shipped and not is_built_in(reference) and not is_allowed(reference, self._allow_models):
             module = reference.partition(":")[0]
             ship = "put it beside the job file, or " if self._section.factory else ""
             raise Refused(

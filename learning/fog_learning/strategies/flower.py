@@ -1,0 +1,211 @@
+"""Flower's built-in strategies, with Flower's parameters and arithmetic (docs/how-to/flower.md). Imports only numpy and the standard library.
+
+They differ in details from those of `server_optimizers.py` and `robust.py`: the second moment starts at zero, FedAdam corrects its bias, Multi-Krum
+weighs by examples, and running statistics are treated like weights. Stored jobs name these classes, so their names must stay.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from math import sqrt
+from typing import Any, Final
+
+import numpy as np
+
+from fog_learning.strategies.base import Arrays, Strategy, Update, Updates
+
+Array = np.ndarray[Any, Any]
+GRID_STEP: Final = 2.0**-32
+"""Updates and their mean are rounded to this step (`fedavg.GRID`). An adaptive optimiser would turn that rounding into a real step."""
+BLOCK_VALUES: Final = 1 << 18
+"""A robust rule holds so many values of all updates together in float64."""
+
+
+@dataclass
+class FedProx(Strategy):
+    """The server only averages. Each node reads `proximal_mu` from the ServerApp and passes it to its client."""
+
+    proximal_mu: float
+
+    def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
+        return updates.mean()
+
+
+class _Optimizer(Strategy):
+    """Takes the difference between the mean and the old weights as a step. Arrays of integers take the mean."""
+
+    def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
+        new = updates.mean()
+        for name, old in weights.items():
+            if old.dtype.kind == "f":
+                with np.errstate(invalid="ignore"):  # a mask may hold infinity
+                    delta = np.subtract(new[name], old, dtype=np.result_type(old, np.float32))
+                new[name] = old + self._step(name, np.where(abs(delta) > GRID_STEP, delta, 0), state, updates.round)
+        return new
+
+    @abstractmethod
+    def _step(self, name: str, delta: Array, state: Arrays, number: int) -> Array:
+        """Return the change of one array in that round, and replace its moments in `state`."""
+
+
+@dataclass
+class FedAvgM(_Optimizer):
+    server_learning_rate: float
+    server_momentum: float
+
+    def _step(self, name: str, delta: Array, state: Arrays, number: int) -> Array:
+        m = state[f"m/{name}"] = self.server_momentum * state.get(f"m/{name}", 0.0) + delta
+        return self.server_learning_rate * m
+
+
+@dataclass
+class _Adaptive(_Optimizer):
+    eta: float
+    tau: float
+    beta_1: float = 0.0
+    beta_2: float = 0.0
+
+    def _step(self, name: str, delta: Array, state: Arrays, number: int) -> Array:
+        zeros = np.zeros_like(delta)
+        m = state[f"m/{name}"] = self.beta_1 * state.get(f"m/{name}", zeros) + (1 - self.beta_1) * delta
+        v = state[f"v/{name}"] = self._second_moment(state.get(f"v/{name}", zeros), np.square(delta))
+        return np.asarray(self._rate(number) * m / (np.sqrt(v) + self.tau))
+
+    def _rate(self, number: int) -> float:
+        return self.eta
+
+    @abstractmethod
+    def _second_moment(self, v: Array, square: Array) -> Array: ...
+
+
+class FedAdam(_Adaptive):
+    def _rate(self, number: int) -> float:
+        """Flower's bias correction takes the first round for the second step."""
+        return self.eta * sqrt(1 - self.beta_2 ** (number + 1)) / (1 - self.beta_1 ** (number + 1))
+
+    def _second_moment(self, v: Array, square: Array) -> Array:
+        return self.beta_2 * v + (1 - self.beta_2) * square
+
+
+class FedYogi(_Adaptive):
+    def _second_moment(self, v: Array, square: Array) -> Array:
+        return np.asarray(v - (1 - self.beta_2) * square * np.sign(v - square))
+
+
+class FedAdagrad(_Adaptive):
+    def _second_moment(self, v: Array, square: Array) -> Array:
+        return np.asarray(v + square)
+
+
+class FedMedian(Strategy):
+    needs_each_update = True
+
+    def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
+        return _by_coordinate(list(updates), lambda block: np.median(block, axis=0))
+
+
+@dataclass
+class FedTrimmedAvg(Strategy):
+    beta: float
+    """The fraction of the values that is cut off at each end, rounded down."""
+    needs_each_update = True
+
+    def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
+        cut = int(self.beta * len(updates))
+        return _by_coordinate(list(updates), lambda block: np.sort(block, axis=0)[cut : len(block) - cut].mean(axis=0))
+
+
+@dataclass
+class MultiKrum(Strategy):
+    num_malicious_nodes: int
+    num_nodes_to_select: int = 1
+    needs_each_update = True
+
+    def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
+        each = list(updates)
+        ranking = _krum_ranking(_squared_distances(weights, each), self.num_malicious_nodes)
+        return Updates([each[index] for index in ranking[: self.num_nodes_to_select]]).mean()
+
+
+class Krum(MultiKrum):
+    """Selects one update."""
+
+
+@dataclass
+class Bulyan(Strategy):
+    """Selects n - 2f updates by Krum, and averages for each value the n - 4f that are closest to the median.
+
+    A round with fewer than 4f + 3 updates leaves the weights as they are.
+    """
+
+    num_malicious_nodes: int
+    needs_each_update = True
+
+    def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
+        each, f = list(updates), self.num_malicious_nodes
+        if len(each) < 4 * f + 3:
+            return weights
+
+        def around_median(block: Array) -> Array:
+            with np.errstate(invalid="ignore"):
+                closest = np.argsort(abs(block - np.median(block, axis=0)), axis=0, kind="stable")[: len(each) - 4 * f]
+            return np.asarray(np.take_along_axis(block, closest, axis=0).mean(axis=0))
+
+        selected = self._select(_squared_distances(weights, each), len(each) - 2 * f)
+        return _by_coordinate([each[index] for index in selected], around_median)
+
+    def _select(self, distances: Array, count: int) -> list[int]:
+        return _krum_ranking(distances, self.num_malicious_nodes)[:count]
+
+
+class IterativeBulyan(Bulyan):
+    """The Bulyan of `flwr.server.strategy`, which ranks the remaining updates anew after each choice."""
+
+    def _select(self, distances: Array, count: int) -> list[int]:
+        remaining, selected = list(range(len(distances))), list[int]()
+        while len(selected) < count:
+            best = _krum_ranking(distances[np.ix_(remaining, remaining)], self.num_malicious_nodes)[0]
+            selected.append(remaining.pop(best))
+        return selected
+
+
+def _krum_ranking(distances: Array, malicious: int) -> list[int]:
+    """Return the indices of the updates, by the sum of the squared distances to their nearest neighbours."""
+    neighbours = max(1, len(distances) - malicious - 2)
+    scores = np.sort(distances, axis=1)[:, 1 : neighbours + 1].sum(axis=1)
+    return [int(index) for index in np.argsort(scores, kind="stable")]
+
+
+def _squared_distances(weights: Arrays, each: Sequence[Update]) -> Array:
+    products = np.zeros((len(each), len(each)))
+    with np.errstate(all="ignore"):
+        for name, old in weights.items():
+            for span, block in _blocks(each, name):
+                start = old.reshape(-1)[span]
+                change = np.where(block == start, 0.0, block - start)  # a mask may hold infinity
+                products += change @ change.T
+        squares = products.diagonal()
+        distances = np.nan_to_num(squares[:, None] + squares - 2 * products, nan=np.inf, posinf=np.inf).clip(min=0)
+    np.fill_diagonal(distances, 0)
+    return np.asarray(distances)
+
+
+def _by_coordinate(each: Sequence[Update], combine: Callable[[Array], Array]) -> Arrays:
+    """combine: makes one row of a block (updates, coordinates)."""
+    new = {}
+    for name, like in each[0].weights.items():
+        flat = np.empty(like.size, like.dtype)
+        for span, block in _blocks(each, name):
+            flat[span] = combine(block) if like.dtype.kind == "f" else np.rint(combine(block))
+        new[name] = flat.reshape(like.shape)
+    return new
+
+
+def _blocks(each: Sequence[Update], name: str) -> Iterator[tuple[slice, Array]]:
+    """Yield (coordinates, their values in all updates) of one array."""
+    rows, step = [update.weights[name].reshape(-1) for update in each], max(256, BLOCK_VALUES // len(each))
+    for first in range(0, len(rows[0]), step):
+        span = slice(first, first + step)
+        yield span, np.array([row[span] for row in rows], np.float64)

@@ -1,0 +1,46 @@
+"""The server side of a Flower app, as the worker sees it (ADR 80)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec import UNSET, UnsetType
+
+from fog_common.disclosure import public
+from fog_common.errors import ConfigError, OpError
+from fog_common.wire.inputs import FlowerStrategy
+from fog_learning.core.flower_app import ServerSide, read_server_side, server_warnings
+from fog_learning.job.sections import JobFile
+
+
+class FlowerServer:
+    """Does nothing in a job without a Flower app. Its texts come from the app's code, not from its rows, so they are public."""
+
+    def __init__(self, job: JobFile, warn: Callable[[str], None]) -> None:
+        self._job, self._warn = job, warn
+        self._found: ServerSide | None = None
+
+    @property
+    def strategy(self) -> FlowerStrategy | UnsetType:
+        """What this node reports to the coordinator."""
+        if self._found is None or (self._found.strategy is None and not self._found.custom):
+            return UNSET
+        return self._found.built_in or FlowerStrategy("FedAvg")
+
+    def read(self, call: Callable[..., tuple[dict[str, Any], Any]], nodes: int, begun: bool) -> None:
+        """Ask the Learner's process, unless that has been done. call: sends it a request. OpError if the app cannot run in this job."""
+        if self._found is not None or self._job.learner is UNSET or not self._job.learner.flower:
+            return
+        client = self._job.learner.flower.partition(":")[0]
+        answer, _ = call("function", {"arrays": {}}, function="fog_learning.training.flower:server_side", arguments={"client": client})
+        try:
+            self._found = read_server_side(self._job, answer["value"], nodes)
+        except ConfigError as error:
+            raise OpError(public(str(error))) from None
+        self.warn(begun)
+
+    def warn(self, begun: bool) -> None:
+        """Report what is ignored. begun: the coordinator can no longer add the app's strategy to the job."""
+        for text in server_warnings(self._job, self._found, begun) if self._found is not None else ():
+            self._warn(public(text))

@@ -1,0 +1,36 @@
+"""What differs between Flower's releases. Import this before any other part of Flower, which an old release may lack."""
+
+from __future__ import annotations
+
+import re
+import sys
+from importlib import import_module
+from typing import Any, Final
+
+import flwr
+
+from fog_common.disclosure import public
+from fog_common.errors import ConfigError
+
+OLDEST: Final = (1, 21)
+"""The first release with `flwr.serverapp.strategy`."""
+
+_release = tuple(int(number) for number in re.findall(r"\d+", flwr.__version__)[:2])
+if _release and _release < OLDEST:
+    _oldest = ".".join(map(str, OLDEST))
+    raise ConfigError(public(f"foglearn needs Flower {_oldest} or later, and {sys.executable} has {flwr.__version__}; install 'flwr>={_oldest}'"))
+
+
+def _first_of(*modules: str) -> Any:
+    try:
+        return import_module(modules[0])
+    except ModuleNotFoundError:
+        if len(modules) == 1:
+            raise
+    return _first_of(*modules[1:])
+
+
+legacy: Final = _first_of("flwr.compat.common.recorddict_compat", "flwr.common.recorddict_compat")
+"""Converts the messages of the older API. Flower 1.32 has moved it."""
+toml: Final = _first_of("tomllib", "tomli")
+"""Python 3.10 has only `tomli`, on which Flower depends."""

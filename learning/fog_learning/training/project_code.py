@@ -1,0 +1,23 @@
+"""Code that a job's arguments name. Arguments are not signed, so they may name only code of the project. Runs in the Learner's process."""
+
+from __future__ import annotations
+
+import re
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+from fog_common.disclosure import public
+from fog_common.errors import ConfigError
+
+
+def project_code(key: str, reference: object, folder: str) -> Any:
+    """Import the class or function that `learner.arguments.KEY` names. ConfigError unless its module is in the folder."""
+    text = str(reference)
+    path = Path(folder, *text.partition(":")[0].split("."))
+    if not re.fullmatch(r"\w+(\.\w+)*:\w+", text) or not folder or not (path.with_suffix(".py").is_file() or (path / "__init__.py").is_file()):
+        raise ConfigError(public(f'learner.arguments.{key}: expected "module:function" with a module in the project folder, got {text[:80]!r}'))
+    module, _, name = text.partition(":")
+    if not callable(code := getattr(import_module(module), name, None)):
+        raise ConfigError(public(f"learner.arguments.{key}: module {module} defines no class or function {name}"))
+    return code

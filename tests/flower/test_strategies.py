@@ -1,0 +1,236 @@
+"""The server side of Flower apps: strategies give Flower's results, privacy is not lost, and what is ignored is named."""
+
+from __future__ import annotations
+
+import json
+import os
+import runpy
+import shutil
+import subprocess
+from contextlib import closing
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from e2e.conftest import Fleet
+from fog_common.wire.inputs import FlowerStrategy
+from fog_learning.core.job_reader import job_from, load_job
+from fog_learning.job.flower import checked_arguments
+from fog_learning.job.sections import job_spec
+from fog_learning.strategies import flower
+from fog_learning.strategies.base import Update, Updates
+from fog_learning.strategies.fedavg import FedAvg
+from fog_learning.training.backends.learner import LearnerBackend
+from fog_sim.local import run_local
+
+HERE = Path(__file__).parent
+PROJECT = HERE / "any_server"
+UPDATES = runpy.run_path(str(PROJECT / "updates.py"))
+NODES, ROUNDS = 8, 5
+pytestmark = pytest.mark.skipif(not os.environ.get("FOGLEARN_PYTHON"), reason="make test-flower installs Flower")
+
+OF_BOTH_APIS = [
+    "FedAvg(",
+    "FedAvgM(",
+    "FedAvgM(server_learning_rate=0.7, server_momentum=0.6,",
+    "FedAvgM(server_learning_rate=1.5,",
+    "FedAdam(",
+    "FedAdam(eta=0.3, beta_1=0.5, beta_2=0.8, tau=0.01,",
+    "FedYogi(",
+    "FedYogi(eta=0.2, beta_1=0.7, beta_2=0.6, tau=0.05,",
+    "FedAdagrad(eta=0.4, tau=0.1,",
+    "FedProx(proximal_mu=0.25,",
+    "FedMedian(",
+    "FedTrimmedAvg(",
+    "FedTrimmedAvg(beta=0.3,",
+    "Krum(",
+]
+STRATEGIES = [
+    *(f"new.{start})" for start in OF_BOTH_APIS),
+    *(f"old.{start} **settings)" for start in OF_BOTH_APIS),
+    "new.Krum(num_malicious_nodes=3)",
+    "new.MultiKrum(num_malicious_nodes=2, num_nodes_to_select=3)",
+    "new.Bulyan(num_malicious_nodes=1)",
+    "old.Krum(num_malicious_clients=2, num_clients_to_keep=3)",
+    "old.Bulyan(num_malicious_clients=1, to_keep=0)",
+    "old.FaultTolerantFedAvg()",
+    "Renamed(eta=0.05)",
+]
+CENTRAL_DP = "new.DifferentialPrivacyServerSideFixedClipping(new.FedAdam(), 1.0, 0.5, 3)"
+SECURE_WORKFLOW = "workflow.DefaultWorkflow(workflow.SecAggPlusWorkflow(3, 2))(grid, legacy.LegacyContext(context, strategy=old.FedAvg(**settings)))"
+NODE_DP = {"privacy": {"dp": {"unit": "node", "epsilon": 8, "clip": 0.5}}}
+
+
+def by_flower(out, nodes, *expressions):
+    command = [os.environ["FOGLEARN_PYTHON"], HERE / "strategy_reference.py", str(nodes), str(ROUNDS), out / "flower.json", *expressions]
+    subprocess.run(command, check=True, env={**os.environ, "FLWR_TELEMETRY_ENABLED": "0"}, timeout=300, stdout=subprocess.DEVNULL)
+    return json.loads((out / "flower.json").read_text())
+
+
+@pytest.fixture(scope="module")
+def on_eight_nodes(tmp_path_factory):
+    return by_flower(tmp_path_factory.mktemp("flower"), NODES, *STRATEGIES)
+
+
+@pytest.fixture(scope="module")
+def on_three_nodes(tmp_path_factory):
+    expressions = ["new.FedAdam()", "new.FedMedian()", "new.FedAvg(weighted_by_key='equal')", "old.FedYogi(**settings)", "old.FedAvg()"]
+    return {expression: found["weights"] for expression, found in by_flower(tmp_path_factory.mktemp("flower"), 3, *expressions).items()}
+
+
+def started(strategy):
+    if strategy.startswith("old."):
+        return f"workflow.DefaultWorkflow()(grid, legacy.LegacyContext(context, strategy={strategy}))"
+    return f"{strategy}.start(grid, arrays)"
+
+
+def job_of(main, client="app", project=PROJECT, arguments=None, run_config=None, **keys):
+    arguments = {"run_config": {"main": main, **(run_config or {})}, **(arguments or {})}
+    learner = {"flower": f"any_client:{client}", "project": str(project), "arguments": arguments}
+    plain = {"name": "app", "method": {"name": "fedavg"}, "nodes": {"count": 3}, "train": {"rounds": ROUNDS}, "evaluation": {"where": "none"}}
+    return job_from({**plain, "learner": learner, **keys})
+
+
+def preflight(job):
+    """(problems, warnings) of one node."""
+    with closing(LearnerBackend(job, {"trainer-0": 0}, 3, project=Path(job.learner.project))) as backend:
+        return backend.preflight(), list(backend.warnings)
+
+
+def assert_same(weights, expected):
+    for index, array in enumerate(expected):
+        np.testing.assert_allclose(weights[str(index)], array, atol=2e-5)
+
+
+@pytest.mark.parametrize("expression", STRATEGIES)
+def test_a_built_in_strategy_gives_flowers_weights(on_eight_nodes, expression):
+    found = on_eight_nodes[expression]
+    assert (found["custom"], found["ignored"], found["sampled"]) == (None, [], 1.0)
+    reported = FlowerStrategy(**found["strategy"])
+    strategy = FedAvg() if reported.name == "FedAvg" else getattr(flower, reported.name)(**checked_arguments(reported))
+    weights, state = dict(zip("01", UPDATES["first_weights"](), strict=True)), {}
+    for number in range(1, ROUNDS + 1):
+        trained = (dict(zip("01", UPDATES["trained"](weights.values(), slot, number), strict=True)) for slot in range(NODES))
+        each = [Update(arrays, UPDATES["examples"](slot)) for slot, arrays in enumerate(trained)]
+        weights = strategy.aggregate(weights, Updates(each, round=number), state)
+    assert_same(weights, found["weights"])
+
+
+@pytest.mark.parametrize(
+    ("expression", "client", "keys"),
+    [
+        ("new.FedAdam()", "app", {}),
+        ("new.FedAdam()", "app", {"method": {"name": "fog"}}),
+        ("new.FedMedian()", "app", {}),
+        ("old.FedYogi(**settings)", "legacy_app", {}),
+    ],
+)
+def test_an_unchanged_app_runs_with_its_strategy(on_three_nodes, expression, client, keys):
+    assert_same(run_local(job_of(started(expression), client, **keys)).weights, on_three_nodes[expression])
+
+
+def test_the_strategys_record_keys_and_weights_are_used(on_three_nodes):
+    main = started("new.FedAvg(weighted_by_key='equal', arrayrecord_key='model', configrecord_key='settings')")
+    assert_same(run_local(job_of(main, run_config={"arrays": "model"})).weights, on_three_nodes["new.FedAvg(weighted_by_key='equal')"])
+
+
+@pytest.mark.parametrize(("expression", "client"), [("new.FedProx(proximal_mu=0.25)", "app"), ("old.FedProx(proximal_mu=0.25, **settings)", "legacy_app")])
+def test_a_fedprox_client_gets_its_mu(expression, client):
+    assert run_local(job_of(started(expression), client)).numbers["train_mu"] == 0.25
+
+
+def test_a_live_fleet_runs_the_strategy_and_records_it(tmp_path, on_three_nodes):
+    import foglearn
+    from foglearn.result import fetch
+    from foglearn.submission import submit
+
+    with Fleet(tmp_path, 3) as fleet, fleet.client(60.0) as client:
+        fleet.wait_for_nodes(client, 4)
+        job = submit(client, job_spec(job_of(started("new.FedAdam()")))).job
+        fleet.until(client, job, lambda status: status["state"] == "finished", "finished", 300.0)
+        fetch(client, job, tmp_path)
+    assert_same(foglearn.load(tmp_path / "app.safetensors"), on_three_nodes["new.FedAdam()"])
+    assert json.loads((tmp_path / "app.json").read_text())["model"]["strategy"] == "FedAdam(beta_1=0.9, beta_2=0.99, eta=0.1, tau=0.001)"
+
+
+@pytest.mark.parametrize(
+    ("main", "client", "named"),
+    [
+        (started(CENTRAL_DP), "app", "DifferentialPrivacyServerSideFixedClipping, whose"),
+        (started("new.DifferentialPrivacyClientSideAdaptiveClipping(new.FedAvg(), 0.1, 20)"), "app", "ClientSideAdaptiveClipping"),
+        (started(f"Wrapper({CENTRAL_DP})"), "app", "clip: 0.5"),
+        (started("type('Mine', (new.DifferentialPrivacyServerSideFixedClipping,), {})(new.FedAvg(), 1.0, 1.0, 3)"), "app", "Mine (a Diff"),
+        (started("old.DifferentialPrivacyServerSideAdaptiveClipping(old.FedAvg(), 0.1, 20)"), "legacy_app", "ServerSideAdaptiveClipping"),
+        (started("old.DPFedAvgFixed(old.FedAvg(), 3, 2.0)"), "legacy_app", "clip: 2"),
+        (SECURE_WORKFLOW, "legacy_app", "SecAggPlusWorkflow"),
+        (started("new.FedAvg()"), "clipping_app", "fixedclipping_mod"),
+        (started("old.FedAvg(**settings)"), "masking_app", "secure_aggregation: true"),
+    ],
+)
+def test_an_app_whose_privacy_would_be_lost_is_refused(main, client, named):
+    (problem,), _ = preflight(job_of(main, client))
+    assert problem.startswith("privacy: ") and named in problem
+
+
+def test_initial_weights_from_elsewhere_do_not_hide_the_privacy():
+    (problem,), _ = preflight(job_of(started(CENTRAL_DP), arguments={"initial": "updates:first_weights"}))
+    assert "DifferentialPrivacyServerSideFixedClipping" in problem
+
+
+@pytest.mark.parametrize("main", ["grid.get_node_ids()", "import a_package_of_the_server"])
+def test_the_source_of_a_server_that_cannot_be_asked_is_searched_for_privacy(tmp_path, main):
+    project = shutil.copytree(PROJECT, tmp_path / "app")
+    job = job_of(main, project=project, arguments={"initial": "updates:first_weights"})
+    problems, (warning,) = preflight(job)
+    assert problems == [] and "ServerApp" in warning and "is ignored" in warning
+    (project / "private.py").write_text("from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping as Noisy\n")
+    with (project / "any_server.py").open("a") as file:
+        file.write("\n\ndef later():\n    from private import Noisy\n")
+    (problem,), _ = preflight(job)
+    assert problem.startswith("privacy: the Flower app uses DifferentialPrivacyServerSideFixedClipping")
+
+
+def test_the_jobs_own_dp_replaces_flowers_and_keeps_the_wrapped_strategy():
+    main = started("new.DifferentialPrivacyClientSideFixedClipping(new.FedAdagrad(eta=0.25), 1.0, 0.5, 3)")
+    run = run_local(job_of(main, "clipping_app", train={"rounds": 1}, **NODE_DP))
+    np.testing.assert_allclose(abs(run.weights["1"]), 0.25, atol=0.2)  # Adagrad's first step is eta long, unless the mean's is near 0
+    assert run.backend.job.strategy.factory.endswith(":FedAdagrad")
+
+
+def test_the_jobs_secure_aggregation_replaces_flowers(on_three_nodes):
+    run = run_local(job_of(SECURE_WORKFLOW, "masking_app", privacy={"secure_aggregation": True}))
+    assert_same(run.weights, on_three_nodes["old.FedAvg()"])
+
+
+def test_a_strategys_own_start_does_not_run_on_the_node(tmp_path):
+    problems, warnings = preflight(job_of(f"Tracking().start(grid, arrays, {str(tmp_path / 'ran')!r})"))
+    assert problems == [] and not (tmp_path / "ran").exists()
+    assert warnings == ["these parts of the Flower ServerApp are ignored: Tracking.start"]
+
+
+@pytest.mark.parametrize(
+    ("main", "named"),
+    [
+        (started("Saving()"), ["aggregation in Saving.aggregate_train is ignored", 'import: "fog_learning.strategies.flower:FedAdam"']),
+        (started("new.QFedAvg(0.1)"), ["strategy QFedAvg is ignored"]),
+        (
+            "new.FedAvg(fraction_train=0.5, min_train_nodes=1, train_metrics_aggr_fn=max).start(grid, arrays, evaluate_fn=print)",
+            ["fraction_train", "participation: {fraction: 0.333}", "train_metrics_aggr_fn", "evaluate_fn"],
+        ),
+    ],
+)
+def test_what_is_ignored_is_named_in_one_warning(main, named):
+    problems, (warning,) = preflight(job_of(main))
+    assert problems == [] and [text for text in named if text not in warning] == []
+
+
+def test_the_example_gets_no_warning():
+    assert preflight(load_job(HERE.parents[1] / "examples" / "flower" / "job.yaml")) == ([], [])
+
+
+def test_a_flower_below_the_floor_is_named(tmp_path):
+    (tmp_path / "client.py").write_text("import flwr\n\nflwr.__version__ = '1.20.0'\napp = None\n")
+    job = job_from({"name": "old", "method": {"name": "fedavg"}, "learner": {"flower": "client:app", "project": str(tmp_path)}})
+    (problem,), _ = preflight(job)
+    assert "needs Flower 1.21 or later" in problem and "has 1.20.0" in problem
