@@ -5,14 +5,16 @@ from __future__ import annotations
 from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct, field
+from msgspec.structs import force_setattr
 
 from fog_common.mismatch import problems
 from fog_common.wire.api import models
 from fog_common.wire.projects import ShippedProject
 from fog_common.wire.serving import StoredFile
+from fog_learning.job.metric_names import plain_name
 
 Reference = Annotated[str, Meta(pattern=r"^([A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*)?\Z", description='"module:Name", such as "train:MyLearner"')]
-MetricName = Annotated[str, Meta(pattern=r"^[A-Za-z][A-Za-z0-9_]{0,39}\Z", description="letters, digits and _, at most 40")]
+MetricName = Annotated[str, Meta(pattern=r"^[A-Za-z][ -~]{0,39}\Z", description="a letter, then ASCII, at most 40 characters")]
 Goal = Literal["max", "min"]
 MOST_METRICS: Final = 20
 MOST_WEIGHTS: Final = 16
@@ -38,7 +40,7 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
     """Values that the Learner receives in every round as `round.config`."""
     metrics: Annotated[dict[MetricName, Goal | Metric], Meta(max_length=MOST_METRICS)] = {}
     """The metrics to follow, with the most important first. Each name maps to `max` or `min`, as in `{f1: max}`, or to a section with `goal` and
-    `formula`. `evaluation.keep_best` uses the first."""
+    `formula`. `evaluation.keep_best` uses the first. Signs in a name become `_`, so `val/acc` is shown as `val_acc`."""
     timeout_s: Annotated[float, Meta(gt=0, le=7 * 86_400)] = 3600.0
     """How many seconds one call of the Learner may take."""
     project: str = ""
@@ -56,6 +58,10 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
     """Do not set this yourself. The coordinator records here the roles whose nodes need the project and the weights."""
 
     def __post_init__(self) -> None:
+        plain = {plain_name(name): goal for name, goal in self.metrics.items()}
+        if len(plain) < len(self.metrics):
+            raise ValueError("metrics: two names differ only in their signs, which all become _; rename one")
+        force_setattr(self, "metrics", plain)
         if isinstance(self.weights, str):
             for _, problem in problems(self.weights, models.Reference, ()):
                 raise ValueError(f"weights: {problem}")
