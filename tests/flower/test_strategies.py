@@ -140,6 +140,12 @@ def test_a_fedprox_client_gets_its_mu(expression, client):
     assert run_local(job_of(started(expression), client)).numbers["train_mu"] == 0.25
 
 
+def test_a_client_without_examples_does_not_count(tmp_path):
+    run = run_local(job_of(started("new.FedAdam()"), run_config={"empty": 2}))
+    assert_same(run.weights, by_flower(tmp_path, 2, "new.FedAdam()")["new.FedAdam()"]["weights"])
+    assert run.numbers["train_mu"] == -1
+
+
 def test_a_live_fleet_runs_the_strategy_and_records_it(tmp_path, on_three_nodes):
     import foglearn
     from foglearn.result import fetch

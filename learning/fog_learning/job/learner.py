@@ -35,7 +35,8 @@ class LearnerSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defau
     flower: Reference = ""
     """A Flower `ClientApp`, `NumPyClient` or `client_fn` to run instead of `import`, as `"module:name"`."""
     arguments: dict[str, Any] = {}
-    """Keyword arguments for the Learner."""
+    """Keyword arguments for the Learner. For `flower` they are `run_config`, `node_config`, `initial`, and for serving `module`, `example_input`,
+    `classes`, `features`, `image` and `sound`."""
     config: dict[str, Any] = {}
     """Values that the Learner receives in every round as `round.config`."""
     metrics: Annotated[dict[MetricName, Goal | Metric], Meta(max_length=MOST_METRICS)] = {}

@@ -55,7 +55,7 @@ class FlowerLearner(Learner):
         elif idle := [key for key in ("example_input", *DECLARATIONS) if key in arguments]:
             raise ConfigError(public(f'learner.arguments.{idle[0]}: it describes the served model; name that too, as in `module: "pkg.task:Net"`'))
         self._state: Arrays = {}
-        self._examples = 0
+        self._examples: int | None = None
 
     def server_side(self, client: str) -> dict[str, Any]:
         """Return the fields of `fog_learning.core.flower_app.ServerSide`. client: the module of the ClientApp."""
@@ -64,10 +64,10 @@ class FlowerLearner(Learner):
 
     def num_examples(self) -> int:
         """A Flower client tells this only when it trains, so it does so once if it has not yet."""
-        if not self._examples:
+        if self._examples is None:
             self.train(self.initial_weights(), Round())
             self._state = {}
-        return self._examples
+        return self._examples or 0
 
     def initial_weights(self) -> Arrays:
         if (arrays := self._project.initial) is not None:

@@ -16,6 +16,8 @@ def train(message, context):
     slot, (config,) = context.node_config["partition-id"], message.content.config_records.values()
     weights = trained(message.content[context.run_config.get("arrays", "arrays")].to_numpy_ndarrays(), slot, config["server-round"])
     metrics = {"num-examples": examples(slot), "equal": 1, "mu": config.get("proximal-mu", -1.0)}
+    if slot == context.run_config.get("empty"):
+        metrics |= {"num-examples": 0, "mu": float("nan")}
     arrays = ArrayRecord(OrderedDict((str(index), Array(np.asarray(array))) for index, array in enumerate(weights)))
     return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord(metrics)}), reply_to=message)
 
