@@ -29,6 +29,7 @@ from fog_learning.core.registry import method_of, plan_of
 from fog_learning.data.columns import model_for
 from fog_learning.data.scaling import AS_STORED
 from fog_learning.job.blocks import shared_blocks
+from fog_learning.job.flower import strategy_text
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.sections import JobFile
 from fog_learning.job.views import View
@@ -64,9 +65,10 @@ def job_card(name: str, job: JobFile, outputs: int | None, inputs: Inputs | None
         section = msgspec.json.decode(msgspec.json.encode(job.learner))
         if isinstance(section.get("project"), str):  # a folder of the machine that submitted the job
             del section["project"]
-        return ModelCard(
+        card = ModelCard(
             job=name, model={}, inputs=inputs or Inputs(()), scale="none", loss="", learner=section, base_digest=base_digest, seed=job.seed
         )
+        return replace(card, strategy=strategy_text(job)) if job.learner.flower else card
     if "registry" not in job.model and not method_of(job).reads_data:
         plain = Inputs(tuple(job.model["input_shape"]), AS_STORED.shift, AS_STORED.divide)
         return ModelCard(job=name, model=job.model, outputs=job.model["classes"], inputs=plain, scale="none")
