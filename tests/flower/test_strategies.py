@@ -135,7 +135,9 @@ def test_the_strategys_record_keys_and_weights_are_used(on_three_nodes):
     assert_same(run_local(job_of(main, run_config={"arrays": "model"})).weights, on_three_nodes["new.FedAvg(weighted_by_key='equal')"])
 
 
-@pytest.mark.parametrize(("expression", "client"), [("new.FedProx(proximal_mu=0.25)", "app"), ("old.FedProx(proximal_mu=0.25, **settings)", "legacy_app")])
+@pytest.mark.parametrize(
+    ("expression", "client"), [("new.FedProx(proximal_mu=0.25)", "app"), ("old.FedProx(proximal_mu=0.25, **settings)", "legacy_app")]
+)
 def test_a_fedprox_client_gets_its_mu(expression, client):
     assert run_local(job_of(started(expression), client)).numbers["train_mu"] == 0.25
 

@@ -1,4 +1,4 @@
-"""The server. foglearn takes the initial weights and the train config from it, and aggregates by itself."""
+"""The server. foglearn takes the initial weights, the train config and the strategy from it."""
 
 from flwr.app import ArrayRecord, ConfigRecord, Context
 from flwr.serverapp import Grid, ServerApp

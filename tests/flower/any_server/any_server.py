@@ -10,7 +10,6 @@ from flwr.common import ndarrays_to_parameters
 from flwr.server import workflow
 from flwr.server.strategy.aggregate import aggregate_krum
 from flwr.serverapp import ServerApp
-
 from updates import first_weights
 
 app = ServerApp()

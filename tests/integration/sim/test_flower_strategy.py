@@ -98,9 +98,7 @@ def test_a_submission_that_is_repeated_is_still_the_same_job(keys):
     assert warnings(amended, MEDIAN, begun=True) == []
 
 
-@pytest.mark.parametrize(
-    "keys", [{"method": {"name": "fog"}}, {"rounds": {"mode": "async", "buffer": 2}}, {"privacy": {"secure_aggregation": True}}]
-)
+@pytest.mark.parametrize("keys", [{"method": {"name": "fog"}}, {"rounds": {"mode": "async", "buffer": 2}}, {"privacy": {"secure_aggregation": True}}])
 def test_a_server_optimiser_goes_with_trees_asynchronous_rounds_and_secure_aggregation(keys):
     assert with_flower_strategy(job_of(**keys), MOMENTUM).strategy.arguments == MOMENTUM.arguments
 
