@@ -228,11 +228,13 @@ class Learners(Code):
         return self._built[key]
 
     def _factory(self) -> Callable[..., Any]:
-        found: Callable[..., Any] = self._imported(self._setup["reference"])
         if not self._setup["flower"]:
-            return found
+            factory: Callable[..., Any] = self._imported(self._setup["reference"])
+            return factory
+        self.doing = "importing Flower"  # before the app, whose own imports would fail with a release that is too old
         from fog_learning.training.flower import FlowerLearner
 
+        found = self._imported(self._setup["reference"])
         return lambda context, **arguments: FlowerLearner(context, found, arguments, self._setup["config"], self._setup["project"])
 
     def _build(self, factory: Callable[..., Any], request: Mapping[str, Any]) -> Learner:

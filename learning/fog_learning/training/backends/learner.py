@@ -6,6 +6,7 @@ import math
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import copy
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -31,6 +32,7 @@ from fog_learning.strategies.custom import BESIDE, Untrained, config_of, dtype_b
 from fog_learning.strategies.fedavg import on_grid
 from fog_learning.strategies.validation import is_finite, require_fit
 from fog_learning.training.backends.base_weights import load_weights
+from fog_learning.training.backends.flower import FlowerServer
 from fog_learning.training.child import GROWING
 from fog_learning.training.export_trial import export_warnings
 from fog_learning.training.process import LearnerProcess
@@ -86,6 +88,7 @@ class LearnerBackend:
         evaluators = {self._method.root} if job.evaluation.at_root else {role.name for role in self._method.roles if role.rates}
         self._evaluates = job.evaluation.where == "central" and (roles is None or not evaluators.isdisjoint(roles))
         self._process: LearnerProcess | None = None
+        self._flower = FlowerServer(job, self._warn)
         self._first: Arrays | None = None
         """Taken before the Learner trains; None on a node that does not run it."""
         self._shared: SharedWeights | None = None
@@ -123,6 +126,8 @@ class LearnerBackend:
         self._slots, self._roster_size = dict(slots), roster_size
         if self._shared is None and inputs is not None and inputs.shared is not UNSET:
             self._shared = inputs.shared
+        if inputs is not None:
+            self._flower.warn(begun=True)
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
         row = self._method.op(op)
@@ -246,6 +251,7 @@ class LearnerBackend:
 
     def _describe(self, slot: int = 0, central: bool = False, count: bool = False) -> None:
         """Build an instance. The first one gives the first weights. count: also of a Flower client, which must train to tell its examples."""
+        self._flower.read(partial(self._call, slot=slot, central=central), self._roster_size, begun=not self._trial)
         count = count or not (central or self._section.flower)
         answer, groups = self._call(
             "describe", slot=slot, central=central, count=count, first=self._first is None, per_row=bool(self.job.privacy.per_row)
@@ -367,7 +373,9 @@ class LearnerBackend:
             self._check_weights_opened(training[0])
         if self._process is not None:
             costs = LearnerCosts(self.seconds.get("train", 0.0), self._process.peak_bytes + STATE_COPIES * state_bytes)
-            self.examples = ExampleSet((), rows=dict(self._rows), shared=self.shared, costs=costs, libraries=self._process.libraries)
+            self.examples = ExampleSet(
+                (), rows=dict(self._rows), shared=self.shared, costs=costs, libraries=self._process.libraries, flower=self._flower.strategy
+            )
             if self._try_export and self._trial and 0 in training:
                 for warning in export_warnings(self._process, self.job, self._options, self._memory_bytes):
                     self._warn(warning)
