@@ -15,6 +15,7 @@ import pytest
 
 from e2e.conftest import Fleet
 from fog_common.wire.inputs import FlowerStrategy
+from fog_learning.core.arrays import Arrays
 from fog_learning.core.job_reader import job_from, load_job
 from fog_learning.job.flower import checked_arguments
 from fog_learning.job.sections import job_spec
@@ -148,6 +149,15 @@ def test_a_client_without_examples_does_not_count(tmp_path):
     assert run.numbers["train_mu"] == -1
 
 
+def test_a_job_can_start_from_an_earlier_result(tmp_path, monkeypatch):
+    earlier = [np.full_like(array, 5) for array in UPDATES["first_weights"]()]
+    (tmp_path / "earlier.safetensors").write_bytes(Arrays(zip("01", earlier, strict=True)).encode())
+    monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
+    run = run_local(job_of(started("new.FedMedian()"), train={"rounds": 1}, retrain={"model": "earlier:1"}))
+    updates = [UPDATES["trained"](earlier, slot, 1) for slot in range(3)]
+    assert_same(run.weights, [np.median(arrays, axis=0) for arrays in zip(*updates, strict=True)])
+
+
 def test_a_live_fleet_runs_the_strategy_and_records_it(tmp_path, on_three_nodes):
     import foglearn
     from foglearn.result import fetch
@@ -179,6 +189,16 @@ def test_a_live_fleet_runs_the_strategy_and_records_it(tmp_path, on_three_nodes)
 def test_an_app_whose_privacy_would_be_lost_is_refused(main, client, named):
     (problem,), _ = preflight(job_of(main, client))
     assert problem.startswith("privacy: ") and named in problem
+
+
+def test_a_server_fn_of_the_older_api_is_read(tmp_path, on_three_nodes):
+    project = shutil.copytree(PROJECT, tmp_path / "app")
+    with (project / "any_server.py").open("a") as file:
+        file.write("app = ServerApp(server_fn=lambda context: legacy.ServerAppComponents(strategy=eval(context.run_config['main'], names())))\n")
+    run = run_local(job_of("old.FedYogi(**settings)", "legacy_app", project))
+    assert_same(run.weights, on_three_nodes["old.FedYogi(**settings)"])
+    (problem,), _ = preflight(job_of("old.DifferentialPrivacyServerSideFixedClipping(old.FedAvg(**settings), 1.0, 3.0, 3)", "legacy_app", project))
+    assert "DifferentialPrivacyServerSideFixedClipping" in problem and "clip: 3" in problem
 
 
 def test_initial_weights_from_elsewhere_do_not_hide_the_privacy():
@@ -238,7 +258,8 @@ def test_the_example_gets_no_warning():
 
 
 def test_a_flower_below_the_floor_is_named(tmp_path):
-    (tmp_path / "client.py").write_text("import flwr\n\nflwr.__version__ = '1.20.0'\napp = None\n")
+    (tmp_path / "flwr.py").write_text("__version__ = '1.20.0'\n")
+    (tmp_path / "client.py").write_text("from flwr.app import Message\n")
     job = job_from({"name": "old", "method": {"name": "fedavg"}, "learner": {"flower": "client:app", "project": str(tmp_path)}})
     (problem,), _ = preflight(job)
     assert "needs Flower 1.21 or later" in problem and "has 1.20.0" in problem
