@@ -13,9 +13,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+import foglearn
 from e2e.conftest import Fleet
 from fog_common.wire.inputs import FlowerStrategy
-from fog_learning.core.arrays import Arrays
 from fog_learning.core.job_reader import job_from, load_job
 from fog_learning.job.flower import checked_arguments
 from fog_learning.job.sections import job_spec
@@ -150,16 +150,16 @@ def test_a_client_without_examples_does_not_count(tmp_path):
 
 
 def test_a_job_can_start_from_an_earlier_result(tmp_path, monkeypatch):
-    earlier = [np.full_like(array, 5) for array in UPDATES["first_weights"]()]
-    (tmp_path / "earlier.safetensors").write_bytes(Arrays(zip("01", earlier, strict=True)).encode())
+    foglearn.simulate(job_spec(job_of(started("new.FedAvg()"))), name="earlier", local=True).result().save(tmp_path)
+    earlier = [foglearn.load(tmp_path / "earlier.safetensors")[name] for name in "01"]
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
-    run = run_local(job_of(started("new.FedMedian()"), train={"rounds": 1}, retrain={"model": "earlier:1"}))
+    job = job_of(started("new.FedMedian()"), train={"rounds": 1}, retrain={"model": "earlier:1"})
+    foglearn.simulate(job_spec(job), local=True).result().save(tmp_path)
     updates = [UPDATES["trained"](earlier, slot, 1) for slot in range(3)]
-    assert_same(run.weights, [np.median(arrays, axis=0) for arrays in zip(*updates, strict=True)])
+    assert_same(foglearn.load(tmp_path / "app.safetensors"), [np.median(arrays, axis=0) for arrays in zip(*updates, strict=True)])
 
 
 def test_a_live_fleet_runs_the_strategy_and_records_it(tmp_path, on_three_nodes):
-    import foglearn
     from foglearn.result import fetch
     from foglearn.submission import submit
 

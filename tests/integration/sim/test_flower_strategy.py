@@ -6,12 +6,14 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import yaml
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.wire.inputs import ExampleSet, FlowerStrategy
 from fog_coordinator.lifecycle import flower as lifecycle
+from fog_learning.core.arrays import Arrays
 from fog_learning.core.flower_app import ServerSide, server_warnings, with_flower_strategy
 from fog_learning.core.job_reader import job_from
 from fog_learning.job.flower import as_submitted, strategy_text
@@ -19,7 +21,9 @@ from fog_learning.job.sections import job_spec
 from fog_learning.strategies.base import Update, Updates
 from fog_learning.strategies.flower import Bulyan, FedAdam, Krum
 from fog_sim.costs import torch_backend
+from fog_sim.links import PRESETS
 from fog_sim.local import run_local
+from fog_sim.world import Simulation
 
 MOMENTUM = FlowerStrategy("FedAvgM", {"server_learning_rate": 2.0, "server_momentum": 0.5})
 MEDIAN = FlowerStrategy("FedMedian")
@@ -62,6 +66,23 @@ def test_the_reported_strategy_runs(tmp_path):
     run = run_local(job_of(tmp_path), backend=reporting(MOMENTUM))
     assert run.weights["w"] == 2 * 1 + 2 * 1.5
     assert strategy_text(run.backend.job) == "FedAvgM(server_learning_rate=2, server_momentum=0.5)"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keeps_journal", [True, False])
+def test_the_strategy_outlives_the_coordinator(tmp_path, keeps_journal):
+    (tmp_path / "stepper.py").write_text(SOURCE)
+    world = Simulation(3, PRESETS["lan"], reporting(MOMENTUM))
+    name, coordinator = world.submit(job_spec(job_of(tmp_path))), world.coordinator
+    job = coordinator.core.book[name].job
+    world.kernel.run(world.kernel.now + 60, lambda: "strategy" in job.spec)
+    world.kernel.run(world.kernel.now + 0.01, lambda: job.state == "running")
+    coordinator.kill()
+    if not keeps_journal:
+        coordinator.rows.clear()
+    coordinator.boot()
+    world.kernel.run(world.kernel.now + 600, lambda: name in coordinator.results)
+    assert Arrays.decode(coordinator.results[name])["w"] == 5
 
 
 def agreed(monkeypatch, **reports):
@@ -134,9 +155,7 @@ def test_the_job_files_own_choice_wins(keys, strategy, differs):
     assert len(warnings(job_of(**keys), strategy)) == differs
 
 
-def test_a_job_that_began_without_its_strategy_is_told_keys_that_work(tmp_path):
-    import yaml
-
+def test_a_job_that_began_without_its_strategy_is_told_keys_that_work():
     strategy = FlowerStrategy("FedAdagrad", {"eta": 0.1, "tau": 1e-9})
     assert warnings(job_of(), strategy) == []
     (warning,) = warnings(job_of(), strategy, begun=True)
