@@ -17,14 +17,15 @@ import copy
 import math
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import islice
 from pathlib import Path as FilePath
 from typing import Any, Final, NoReturn, TypeVar
 
 import msgspec
 
 from fog_common.deprecation import warn_operator
-from fog_common.errors import ConfigError
+from fog_common.errors import ConfigError, raise_first
 from fog_common.mismatch import Path, describe, problems, respelt, sections, shown, suggest
 
 __all__ = ["Document", "Path", "assignment", "compose", "convert", "decoded", "describe", "dotted", "load", "parse", "read", "suggest"]
@@ -36,6 +37,8 @@ MAX_DEPTH: Final = 24
 """Levels of a file."""
 DEEPEST: Final = MAX_DEPTH + 4
 """Levels of builtins that came in another way: a file may be a part of them."""
+MAX_OTHERS: Final = 20
+"""Further problems that the error of a conversion carries."""
 _INT = re.compile(r"[-+]?(0|[1-9][0-9]*)")
 _FLOAT = re.compile(r"[-+]?(\.[0-9]+|[0-9]+\.[0-9]*)([eE][-+]?[0-9]+)?|[-+]?[0-9]+[eE][-+]?[0-9]+")
 _NOT_FINITE = re.compile(r"[-+]?\.(inf|Inf|INF)|\.(nan|NaN|NAN)")
@@ -84,19 +87,34 @@ class Document:
             written[path] = str(value)
         return Document(root, self.source, self.lines, {**self.options, added: option}, self.blank, written)
 
+    def without(self, path: Path) -> Document:
+        """The document without that key, if it has it. Lines and options stay, so that errors about other keys read as before."""
+        root = copy.deepcopy(self.root)
+        section: Any = root
+        for part in path[:-1]:
+            section = section.get(part) if isinstance(section, dict) else None
+        if isinstance(section, dict):
+            section.pop(path[-1], None)
+        return replace(self, root=root)
+
     def error(self, path: Path, text: str) -> ConfigError:
         """An error `file:line: key: text`, with the line of the nearest enclosing key that is in the file."""
         key = f"{dotted(path)}: " if path else ""
-        return ConfigError(_one_line(f"{self._place(path)}{key}{text}"))
+        error = ConfigError(_one_line(f"{self._place(path)}{key}{text}"))
+        error.key = path
+        return error
 
     def located(self, error: ConfigError) -> ConfigError:
         """The error with the file, and with the line if its text begins with a key of this document (`model.hidden must …`)."""
         text = str(error)
-        if not self.source or text.startswith(tuple(f"{place}:" for place in (self.source, *self.options.values()))):
+        if self.source and text.startswith(tuple(f"{place}:" for place in (self.source, *self.options.values()))):
             return error
         key = re.match(r"[A-Za-z_][\w-]*(\[\d+\]|\.[\w-]+)*", text)
-        path = _undotted(key[0]) if key else ()
-        return ConfigError(f"{self._place(path)}{text}" if path and path[0] in self.root else f"{self.source}: {text}")
+        path = error.key or (_undotted(key[0]) if key else ())
+        place = self._place(path) if path and path[0] in self.root else f"{self.source}: "
+        located = ConfigError(f"{place}{text}") if self.source else error
+        located.key, located.others = path, tuple(map(self.located, error.others))
+        return located
 
     def _place(self, path: Path) -> str:
         """'job.yaml:7: ', or '--set: ' for a key that an option gave."""
@@ -324,8 +342,7 @@ def _converted(document: Document, value: Any, type: type[T], path: Path) -> T:
         raise document.error((*path, *deep), f"nested deeper than {DEEPEST} levels")
     if any(problems(value, type, path)):
         value = respelt(_without_old_keys(document, value, type, path), type, document.written, path)
-        for where, text in problems(value, type, path):
-            raise document.error(where, text)
+        raise_first([document.error(where, text) for where, text in islice(problems(value, type, path), MAX_OTHERS + 1)])
     try:
         return msgspec.convert(value, type)
     except msgspec.ValidationError as error:  # raised by a __post_init__, or by a type that problems() does not check

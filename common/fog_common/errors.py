@@ -25,6 +25,19 @@ class ConfigError(FogError):
     """A file, key or option is wrong. The message names the place and what is allowed."""
 
     exit_code = 2
+    key: tuple[str | int, ...] = ()
+    """The place in a file that is at fault, if it is known."""
+    others: tuple[ConfigError, ...] = ()
+    """Further problems that the same check has found."""
+    details: dict[str, list[str]]
+    """Only of an error that names several problems: `problems` has the text of each."""
+
+
+def raise_first(errors: list[ConfigError]) -> None:
+    """Raise the first of these errors, if there is one, with the rest as its `others`."""
+    if errors:
+        errors[0].others = tuple(errors[1:])
+        raise errors[0]
 
 
 class Unreachable(FogError):

@@ -61,7 +61,7 @@ class Output:
             write_note(text)
 
     def error(self, error: BaseException, exit_code: int) -> None:
-        """Print an error in one line, with a traceback only with --debug."""
+        """Print an error in one line for each of its problems, with a traceback only with --debug."""
         if self.debug:
             for line in "".join(traceback.format_exception(error)).splitlines():
                 write_note(line)
@@ -70,7 +70,8 @@ class Output:
         elif isinstance(error, KeyboardInterrupt):  # a stop that the user asked for
             write_note(envelope.one_line(error))
         else:
-            write_note(f"error: {envelope.one_line(error)}")
+            for problem in getattr(error, "details", {}).get("problems") or [envelope.one_line(error)]:
+                write_note(f"error: {problem}")
 
 
 def visible(text: str, style: str = "") -> Text:

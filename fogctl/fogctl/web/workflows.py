@@ -75,7 +75,8 @@ def check_job(call: Call, asked: JobText) -> JobCheck:
                 return JobCheck(warnings=warnings, waits=str(error))
         except ConfigError as error:
             place = re.match(rf"{SOURCE}(?::(\d+))?(?::\d+)?: ", str(error))
-            return JobCheck(problem=str(error)[place.end() if place else 0 :], line=int(place[1]) if place and place[1] else None)
+            problem = str(error)[place.end() if place else 0 :].replace(f"\n{SOURCE}: ", "\n").replace(f"\n{SOURCE}:", "\nLine ")
+            return JobCheck(problem=problem, line=int(place[1]) if place and place[1] else None)
 
 
 def submit_job(call: Call, asked: JobText) -> Submitted:

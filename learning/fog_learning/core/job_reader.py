@@ -8,7 +8,9 @@ Facts that only a node knows (its data, its free memory) are checked by the job'
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +20,7 @@ from msgspec.structs import replace
 from fog_common import config
 from fog_common.errors import ConfigError
 from fog_learning.core.features import FEATURES
+from fog_learning.core.job_checks.all_problems import all_problems
 from fog_learning.core.job_checks.learner import check_learner, check_strategy, with_projects
 from fog_learning.core.job_checks.metrics import check_metrics
 from fog_learning.core.job_checks.pretrained import check_pretrained, with_source_folder
@@ -25,7 +28,7 @@ from fog_learning.core.job_checks.privacy import check_privacy
 from fog_learning.core.job_checks.retrain import check_retrain
 from fog_learning.core.job_checks.startable import check_startable
 from fog_learning.core.method import Method
-from fog_learning.core.registry import METHODS, method_of, resolve_method
+from fog_learning.core.registry import METHODS, method_of, plan_of, resolve_method
 from fog_learning.data.known import known_shape
 from fog_learning.job.checks import check, refuse_idle, with_images, with_windows
 from fog_learning.job.pretrained import is_pretrained
@@ -42,17 +45,23 @@ def load_job(path: str | Path, fit: bool = False) -> JobFile:
 
 
 def job_in(document: config.Document, fit: bool = False) -> JobFile:
-    """As load_job, of a file that is read already."""
-    job = _checked(document)
+    """As load_job, of a file that is read already. The ConfigError has a line for each of the file's problems."""
     try:
-        folder = Path(document.source).parent if Path(document.source).is_file() else Path()
+        return _checked_file(document, fit=fit)
+    except ConfigError as error:
+        raise all_problems(document, error, partial(_checked_file, fit=fit)) from None
+
+
+def _checked_file(document: config.Document, reported: Collection[str] = (), *, fit: bool) -> JobFile:
+    job, step = _checked(document, reported), partial(_step, document, reported)
+    folder = Path(document.source).parent if Path(document.source).is_file() else Path()
+    with step():
         job = with_source_folder(with_projects(job, folder), folder)
+    with step():
         if job.learner is UNSET and (lack := shape_unsaid(job)):
             raise ConfigError(f"model: {lack}")
         if fit:
             check_startable(job)
-    except ConfigError as error:
-        raise document.located(error) from None
     return job
 
 
@@ -70,34 +79,60 @@ def job_from(spec: Mapping[str, Any], source: str = "") -> JobFile:
     return _checked(config.Document(dict(spec), source))
 
 
-def _checked(document: config.Document) -> JobFile:
+def _checked(document: config.Document, reported: Collection[str] = ()) -> JobFile:
+    """reported: errors after which the checks go on with the next step. With any, the job that is returned is not a valid one."""
     try:
-        job = with_images(with_windows(_with_slots(document.to(JobFile))))
+        job, step = document.to(JobFile), partial(_step, document, reported)
+    except ConfigError as error:
+        raise document.located(error) from None
+    with step():
+        job = with_images(with_windows(_with_slots(job)))
+    with step():
         _check_features(job)
+    with step():
         if job.retrain is not UNSET:
             check_retrain(job, method_of(job))
+    with step():
         if job.privacy.protects:
             check_privacy(job, method_of(job))
+    with step():
         if job.privacy.secret_seeds and job.learner is UNSET and job.strategy is UNSET:
             raise ConfigError("privacy.secret_seeds: it protects the noise of a Learner or a Strategy, and the job has neither; use privacy.dp")
         if job.learner is not UNSET:
             check_learner(job)
+    with step():
         if job.strategy is not UNSET:
             check_strategy(job)
+    with step():
         check(job)
+    with step():
         if job.learner is UNSET and registered_model(job) is None:
             check_model(job.model)
-        if job.method["name"] in list(METHODS):
+    with step():
+        if job.method.get("name") in list(METHODS):
             check_pretrained(job, method_of(job))
-        method, plan = resolve_method(job)
-        check_metrics(job, method)
+    with step():
+        resolve_method(job)
+    with step():
+        check_metrics(job, method_of(job))
+    with step():
+        method, plan = plan_of(job)
         _check_checkpoint(job, method)
         job = _with_count(_with_shape(job, method, plan), method, plan)
         check_groups(job)
         _check_views(job, method)
-    except ConfigError as error:
-        raise document.located(error) from None
     return job
+
+
+@contextmanager
+def _step(document: config.Document, reported: Collection[str]) -> Iterator[None]:
+    """Give the block's error its file and line, and drop it if it has been reported."""
+    try:
+        yield
+    except ConfigError as error:
+        located = document.located(error)
+        if any(str(each) not in reported for each in (located, *located.others)):
+            raise located from None
 
 
 def _check_features(job: JobFile) -> None:

@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec import UNSET
 
-from fog_common.errors import ConfigError
+from fog_common.errors import ConfigError, raise_first
 from fog_learning.core.method import Method
 from fog_learning.data.known import known
 from fog_learning.job.aggregation import Aggregation
@@ -25,13 +25,15 @@ Conflict = tuple[object, str, str]
 
 
 def check_privacy(job: JobFile, method: Method) -> None:
-    """Raise ConfigError for the first conflict."""
+    """Raise ConfigError for the first conflict, with the others."""
+    errors = []
     if job.privacy.secure:
-        refuse_conflicts("privacy.secure_aggregation", *_of_secure_aggregation(job, method), *_of_final_rounds(job), *_of_both(job))
+        errors += _errors("privacy.secure_aggregation", *_of_secure_aggregation(job, method), *_of_final_rounds(job), *_of_both(job))
     if dp := job.privacy.dp:
-        refuse_conflicts("privacy.dp", *_of_dp(job, method, dp), *_of_both(job), *(_of_rows(job) if dp.unit == "row" else ()))
+        errors += _errors("privacy.dp", *_of_dp(job, method, dp), *_of_both(job), *(_of_rows(job) if dp.unit == "row" else ()))
     if job.privacy.per_node:
-        refuse_conflicts("privacy.dp.unit: node", *_of_nodes(job, method), *_of_final_rounds(job))
+        errors += _errors("privacy.dp.unit: node", *_of_nodes(job, method), *_of_final_rounds(job))
+    raise_first(errors)
 
 
 def too_few_for_a_group(job: JobFile, nodes: int) -> str:
@@ -56,9 +58,11 @@ def _in_a_round(job: JobFile, nodes: int) -> int:
 
 
 def refuse_conflicts(feature: str, *conflicts: Conflict) -> None:
-    for asked, key, why in conflicts:
-        if asked:
-            raise ConfigError(f"{key}: this does not go with {feature}, because {why}")
+    raise_first(_errors(feature, *conflicts))
+
+
+def _errors(feature: str, *conflicts: Conflict) -> list[ConfigError]:
+    return [ConfigError(f"{key}: this does not go with {feature}, because {why}") for asked, key, why in conflicts if asked]
 
 
 def _of_both(job: JobFile) -> Iterator[Conflict]:
