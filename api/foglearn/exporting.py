@@ -15,7 +15,7 @@ from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.states import ENDED, FINISHED, ONLINE
 from fog_common.wire.api.verbs import ListNodes, PlanJob, ReadJob, ReadModel, SubmitJob
 from fog_common.wire.serving import Precision
-from fog_common.wire.text import gist
+from fog_common.wire.text import gist, printable
 from fog_learning.core.job_reader import job_from
 from fog_learning.job.export import EXPORT, export_file
 from fog_learning.job.sections import job_spec
@@ -42,6 +42,8 @@ def ensure_export(
         try:
             run_export(client, job_spec(job_from(export_job(client, version, precision))), note, at_most_s)
         except (ConfigError, JobFailed, Refused) as error:
+            if "fogctl model export" in str(error):  # the Learner's code has failed, which another node would not change
+                raise
             raise type(error)(f"{error}; `fogctl model export {version.ref} --precision {precision}` lets you choose the node and the data") from None
     return version.ref
 
@@ -93,4 +95,6 @@ def run_export(client: Client, spec: dict[str, Any], note: Callable[[str], None]
     checked = poll(client, ReadModel(ref), lambda details: not details.pending).version
     if precision in checked.failed:
         raise Refused(f"the coordinator refuses the {precision} export of {ref}: {checked.failed[precision]}")
+    for text in checked.exports[precision].notes or () if precision in checked.exports else ():
+        note(f"warning: {printable(text, 500)}")
     note(f"{ref}: {precision} is ready")

@@ -28,17 +28,20 @@ class Linear(foglearn.Learner):
         rows = 1 if len(self.classes) == 2 else len(self.classes)
         return {"coef": np.zeros((rows, self.features), np.float32), "intercept": np.zeros(rows, np.float32)}
 
-    def classifier(self, weights):
+    def module(self, weights):  # also what is exported and served
         model = SGDClassifier(loss="log_loss", learning_rate="constant", eta0=0.05)
         model.classes_, model.coef_, model.intercept_ = self.classes, weights["coef"].copy(), weights["intercept"].copy()
         return model
 
     def train(self, weights, round):
-        model = self.classifier(weights)
+        model = self.module(weights)
         for _ in range(self.epochs):
             model.partial_fit(self.x, self.y)
         loss = log_loss(self.y, model.predict_proba(self.x), labels=self.classes)
         return {"coef": model.coef_.astype(np.float32), "intercept": model.intercept_.astype(np.float32)}, {"loss": loss}
 
     def evaluate(self, weights):
-        return len(self.test_y), foglearn.class_counts(self.test_y, self.classifier(weights).predict(self.test_x))
+        return len(self.test_y), foglearn.class_counts(self.test_y, self.module(weights).predict(self.test_x))
+
+    def example_input(self):
+        return self.x[:32]

@@ -42,6 +42,7 @@ ROLES: Final[dict[str, tuple[str, ...]]] = {
     "tensorboard": ("tensorboard",),
     "mlflow": ("mlflow",),
     "export-torch": ("export-torch",),
+    "export-sklearn": ("export-sklearn",),
     "models": ("models",),
     "privacy": ("privacy",),
     "demo": ("demo",),

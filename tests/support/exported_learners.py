@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import threading
+
 import numpy as np
 
 import foglearn
@@ -32,6 +35,36 @@ class Offset(Mean):
 
     def module(self, weights):
         return [self.base, *np.concatenate(list(weights.values())).tolist()]
+
+
+class Given(Mean):
+    """Gives the module, the example and the declarations that it is built with."""
+
+    def __init__(self, module, example, **declared):
+        vars(self).update(declared, module=lambda weights: module, example_input=lambda: example)
+
+
+class Line(Mean):
+    """Its module is an ONNX model of `input @ w * gain`. Exporting it fails in the way that `fault` names."""
+
+    def __init__(self, context, gain=1.0, fault=""):
+        self.gain, self.fault = gain, fault
+
+    def module(self, weights):
+        from onnx import TensorProto, helper, numpy_helper
+
+        if self.fault == "none":
+            return None
+        if self.fault == "crash":
+            os.abort()
+        if self.fault == "hang":
+            threading.Event().wait()
+        if self.fault:
+            raise ValueError(self.fault)
+        ends = ([helper.make_tensor_value_info(name, TensorProto.FLOAT, shape)] for name, shape in (("input", [None, 2]), ("output", [None])))
+        w = numpy_helper.from_array(weights["w"] * np.float32(self.gain), "w")
+        graph = helper.make_graph([helper.make_node("MatMul", ["input", "w"], ["output"])], "line", *ends, [w])
+        return helper.make_model(graph, ir_version=8, opset_imports=[helper.make_opsetid("", 18)])
 
 
 class Noisy(Mean):

@@ -29,6 +29,7 @@ EXTRA_OF: Final = {
     "python_calamine": "tables",
     "safetensors": "torch",
     "scipy": "planner",
+    "skl2onnx": "export-sklearn",
     "sklearn": "torch",
     "sqlalchemy": "coordinator",
     "starlette": "ui",

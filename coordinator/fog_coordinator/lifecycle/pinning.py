@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
+from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.inputs import Inputs
@@ -18,6 +19,8 @@ from fog_coordinator.models.modules import check_model_name, held_module, named_
 from fog_coordinator.models.registry import ModelRegistry, only_code, only_weights
 from fog_learning.core.method import Method
 from fog_learning.core.model_card import card_for
+from fog_learning.job.export import CODE_KEYS
+from fog_learning.job.learner import LearnerSection
 from fog_learning.job.pretrained import is_pretrained, pretrained_of
 from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import JobFile, job_spec
@@ -124,13 +127,26 @@ def _pin_version(file: JobFile, method: Method, models: ModelRegistry) -> tuple[
         return file, ()
     version = models.resolve(wanted.registry)
     model = {**_as_written(file.model), "registry": version.ref}
+    if wanted.learner is not None and not (method.gives_exports and version.card is not None and version.card.learner):
+        raise ConfigError("model.learner: only the export of a Learner's result takes other code; remove the key")
     if method.serves:
         return replace(file, model=model), ()
     if version.card is None:
         raise ConfigError(f"model.registry: method {method.name} needs the result of a job, and {version.ref} is not one")
     named = file.nodes.select.names
-    described = {"source": version.source, "card": card_for(version.card, named[0] if len(named) == 1 else "")}
+    card = replace(version.card, learner=_exporting_learner(version, wanted.learner))
+    described = {"source": version.source, "card": card_for(card, named[0] if len(named) == 1 else "")}
     return replace(file, model=model | msgspec.json.decode(msgspec.json.encode(described))), (version.source,)
+
+
+def _exporting_learner(version: ModelVersion, mended: dict[str, Any] | None) -> dict[str, Any] | UnsetType:
+    """Other code replaces that of the card in the job, where nodes judge it like any project. The base weights stay those of the version."""
+    section = version.exporting_learner
+    if mended is None or section is UNSET:
+        return section
+    config.convert(mended, LearnerSection, key="model.learner")
+    kept = {key: value for key, value in section.items() if key not in CODE_KEYS}
+    return kept | {key: value for key, value in mended.items() if key in CODE_KEYS}
 
 
 def unpinned(spec: dict[str, Any]) -> dict[str, Any]:
@@ -153,5 +169,5 @@ def unpinned(spec: dict[str, Any]) -> dict[str, Any]:
 
 
 def _as_written(model: dict[str, Any]) -> dict[str, Any]:
-    """Without the keys that only the coordinator sets."""
-    return {key: value for key, value in model.items() if key not in ("source", "card")}
+    """Without the keys that only the coordinator sets, and `learner`, which it moves into the card."""
+    return {key: value for key, value in model.items() if key not in ("source", "card", "learner")}

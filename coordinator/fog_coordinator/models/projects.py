@@ -28,8 +28,10 @@ def check_files(spec: Mapping[str, Any], files: Holdings) -> None:
 
 
 def project_digests(book: JobTable, models: ModelRegistry) -> Iterator[str]:
-    """List the archives that stay: those of results, and of jobs until they are removed, so that a second try uploads nothing."""
-    projects = (*(code for job in book.jobs for code in _of_job(job.spec).values()), *map(_of_result, models))
+    """List the archives that stay: those of results and their exports, and of jobs until they are removed, so that a second try uploads nothing."""
+    mended = ({"learner": section} for version in models for section in (version.exported_with or {}).values())
+    specs = (*(job.spec for job in book.jobs), *mended)
+    projects = (*(code for spec in specs for code in _of_job(spec).values()), *map(_of_result, models))
     return (code.shipped.file.digest for code in projects if code.shipped is not None)
 
 

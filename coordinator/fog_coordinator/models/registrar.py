@@ -9,6 +9,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from fog_common.ids import COORDINATOR
+from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelVersion, Provenance, files_of
 from fog_common.wire.api.verbs import PushModel, RemoveModel
 from fog_common.wire.serving import Export, StoredFile
@@ -26,6 +27,7 @@ from fog_coordinator.state.job_table import Entry
 from fog_coordinator.state.operators import Operators
 from fog_learning.core.source_contributions import without_parts
 from fog_learning.job.pretrained import pretrained_of
+from fog_learning.job.registered import registered_model
 
 ADOPTION_S: Final = 300.0
 """Time after a start in which the versions from before it stay: nodes may still bring a job that the journal lacks, and that serves one."""
@@ -81,7 +83,7 @@ class Registrar:
         for export in files.exports:
             job.digest = ""  # the list of exports is not a model
             if job.pinned is not None and (exported := self._models.get(*job.pinned)) is not None:
-                self._take_export(exported, export, job.user)
+                self._take_export(exported, export, entry)
 
     def on_checked(self, now: float, outcome: CheckOutcome) -> None:
         """The child process has ended."""
@@ -94,7 +96,7 @@ class Registrar:
         if not check.number:
             self._on_pushed(now, outcome)
         elif (version := self._models.get(check.name, check.number)) is not None:
-            self._models.set_export(version, check.precision, outcome.export or outcome.why)
+            self._models.set_export(version, check.precision, outcome.export or outcome.why, check.card)
             self._fleet_state.admit_soon(now)
             for entry in self._fleet_state.book.placed:
                 if entry.job.serves:
@@ -111,13 +113,14 @@ class Registrar:
             return UNSET
         return next((version.provenance for version in self._models if version.source == section.pinned.file), UNSET)
 
-    def _take_export(self, version: ModelVersion, export: Export, user: str) -> None:
+    def _take_export(self, version: ModelVersion, export: Export, entry: Entry) -> None:
+        user = entry.job.user
         if export.precision == "float32" and not needs_torch(version) and export.exit_table is None:
             self._models.export(version, "float32")  # the coordinator can write this one, so it takes no node's word for it
         elif not self._operators.may_change(user, version.user):
             self._models.set_export(version, export.precision, f"operator {user!r} may export its own versions only")
         else:
-            self._models.checks.add(check_of(version, export))
+            self._models.checks.add(replace(check_of(version, export), card=_exporting_card(version, entry)))
 
     def _on_pushed(self, now: float, outcome: CheckOutcome) -> None:
         check = outcome.check
@@ -155,6 +158,14 @@ class Registrar:
         yield from (digest for job in self._fleet_state.book.jobs for digest in job.own_digests)
         for check in self._models.checks:
             yield from (file.digest for file in (check.source, *(files_of(check.claimed) if check.claimed else ())))
+
+
+def _exporting_card(version: ModelVersion, entry: Entry) -> ModelCard | None:
+    """The version's card, with the Learner that this job has run."""
+    wanted = registered_model(entry.file)
+    if version.card is None or wanted is None or wanted.card is None:
+        return version.card
+    return replace(version.card, learner=wanted.card.learner)
 
 
 def _version_of(entry: Entry, source: StoredFile) -> ModelVersion:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.formats import FormatError
+from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import LATEST, ModelVersion, split_reference
 from fog_common.wire.serving import Export, Precision
 from fog_coordinator.models.checks import CheckQueue
@@ -140,13 +141,17 @@ class ModelRegistry:
     def set_tags(self, version: ModelVersion, tags: tuple[str, ...]) -> None:
         self._put(version.name, version.number, replace(version, tags=tags))
 
-    def set_export(self, version: ModelVersion, precision: Precision, outcome: Export | str) -> None:
-        """outcome: an export that has been checked, or why the attempt has failed; an earlier export then stays."""
+    def set_export(self, version: ModelVersion, precision: Precision, outcome: Export | str, card: ModelCard | None = None) -> None:
+        """outcome: an export that has been checked, or why the attempt has failed; an earlier export then stays. card: with which it was made."""
         if isinstance(outcome, str):
             version = replace(version, failed={**version.failed, precision: outcome})
         else:
             failed = {other: why for other, why in version.failed.items() if other != precision}
             version = replace(version, exports={**version.exports, precision: outcome}, failed=failed)
+            mended = {other: section for other, section in (version.exported_with or {}).items() if other != precision}
+            if card is not None and card.learner and version.card is not None and card.learner != version.card.learner:
+                mended[precision] = card.learner
+            version = replace(version, exported_with=mended or UNSET)
         self._put(version.name, version.number, version)
 
     def remove(self, name: str, number: int) -> None:

@@ -11,6 +11,8 @@ from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.serving import Precision
 
 EXPORT: Final = "export"
+CODE_KEYS: Final = ("import", "flower", "arguments", "shipped", "timeout_s")
+"""The keys of a version's `learner` section that an export may replace."""
 
 
 def export_file(version: ModelVersion, precision: Precision, data_named: bool = False) -> dict[str, Any]:

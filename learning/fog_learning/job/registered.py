@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from msgspec import UNSET, Struct
 
 from fog_common import config
@@ -25,6 +27,8 @@ class RegisteredModel(Struct, frozen=True, forbid_unknown_fields=True):
     """Do not set this yourself. For a job that does not serve, the coordinator records here the version's file."""
     card: ModelCard | None = None
     """Do not set this yourself. For a job that does not serve, the coordinator records here the version's description."""
+    learner: dict[str, Any] | None = None
+    """Do not set this yourself. `fogctl model export --project` records here the Learner that exports the version in place of its own."""
 
     @property
     def name(self) -> str:

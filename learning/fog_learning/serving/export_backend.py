@@ -60,6 +60,7 @@ class ExportBackend:
         if wanted is None or wanted.card is None or wanted.source is None or not isinstance(plan, ExportPlan):
             raise ConfigError("the job needs a model of a coordinator's registry; submit it")
         self.card, self.source, self.precision, self.plan = wanted.card, wanted.source, wanted.precision, plan
+        self.version = wanted.registry
         self.job = replace(job, loss="mse" if self.card.loss == "mse" else "cross_entropy")
         self.allow_models, self._paths = allow_models, paths or {}
         self.weight_files, self._project = weights or {}, project

@@ -103,6 +103,15 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     """Why it was."""
     provenance: Provenance | UnsetType = UNSET
     """Of a pretrained base, or of the base from which the version was fine-tuned."""
+    exported_with: dict[Precision, dict[str, Any]] | UnsetType = UNSET
+    """The `learner` section of each export that was made by other code or arguments than the card names."""
+
+    @property
+    def exporting_learner(self) -> dict[str, Any] | UnsetType:
+        """The `learner` section that makes further exports: that of the newest one with mended code, or else that of the card."""
+        if self.exported_with:
+            return next(reversed(self.exported_with.values()))
+        return UNSET if self.card is None else self.card.learner
 
     @property
     def ref(self) -> str:

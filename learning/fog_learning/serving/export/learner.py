@@ -1,72 +1,142 @@
-"""The result of a Learner as one ONNX file. The Learner's process traces its module; this one compares the file with it, and imports no torch."""
+"""The result of a Learner as one ONNX file. The Learner's process writes its module; this one compares the file with it, and imports no torch."""
 
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Mapping, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 import numpy as np
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
-from onnx import ModelProto
+from onnx import ModelProto, TensorProto, helper
 
-from fog_common.errors import ConfigError
+from fog_common.disclosure import Problem, framed, problem_of, public
+from fog_common.errors import ConfigError, OpError
+from fog_common.wire.serving import Precision, TensorSpec
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.model_card import check_base
-from fog_learning.serving.export.files import ExportFiles, checked_file
+from fog_learning.serving.export.comparison import compare
+from fog_learning.serving.export.declarations import declare
+from fog_learning.serving.export.files import ExportFiles
 from fog_learning.serving.export.graph import OPSET, BlockModel, anonymous
+from fog_learning.serving.export.learner_classes import scored_classes
+from fog_learning.serving.export.learner_file import described_files
 from fog_learning.serving.export.precision import with_float16
-from fog_learning.serving.export.trial import TOLERANCE, TRIAL_ROWS, TrialSession, largest_difference
+from fog_learning.serving.export.pushed import unzip_maps
+from fog_learning.serving.export.trial import TRIAL_ROWS, TrialSession
+from fog_learning.serving.export.writing import NO_MODULE, REAL_ROWS
 from fog_learning.serving.export_backend import ExportBackend
+from fog_learning.training.process import LearnerProcess
+
+FLOWER_REMEDY: Final = 'name the model in learner.arguments: {module: "pkg.task:Net", example_input: [1, 3, 32, 32]}'
+
+Write = Callable[..., tuple[Mapping[str, Array], Any]]
+"""`writing.write`, with its Learner and weights."""
+
+
+class Facts(Struct, frozen=True):
+    """What the Learner's process reports beside the file."""
+
+    library: str
+    trials: list[str]
+    """Their titles."""
+    texts: dict[str, Any]
+    """The arrays of words among the trials, as lists."""
+    flops: float
+    """Of one row."""
+    notes: list[str]
+    classes: dict[str, list[str]]
+    """By output, which is '' if the Learner names none."""
+    features: list[str]
+    image: Any = None
+    sound: Any = None
 
 
 def learner_files(backend: ExportBackend, source: bytes) -> ExportFiles:
     """Export the module of a Learner with the weights of its result, in float32 or float16.
 
     Raises:
-        ConfigError: It has no module or another frozen base, or the file differs from the module or cannot be served.
-        OpError: Its code fails, or torch cannot export the module.
+        ConfigError: It has no module or another frozen base, its code fails, or the file differs from the module or cannot be served.
     """
-    proto, trials, facts = _traced(backend, source)
-    _compare(TrialSession(proto.SerializeToString()), facts["trials"], trials)
-    for key in ("classes", "features"):
-        if facts[key]:
-            proto.metadata_props.add(key=key, value=msgspec.json.encode(facts[key]).decode())
-    if backend.precision == "float16":
-        proto = with_float16(BlockModel(proto, {})).proto
-    files = checked_file(proto.SerializeToString(deterministic=True))
-    return replace(files, export=replace(files.export, precision=backend.precision, flops=float(facts["flops"])))
+    command = f"fogctl model export {backend.version} --project FOLDER"
+    with closing(backend.learner_process()) as process:
+        try:
+            _, facts = process.call_function("fog_learning.training.learner:describe", {})
+            if not facts["has_module"]:
+                raise ConfigError(no_module(flower="flower" in (backend.card.learner or ())))
+            check_base("the version", backend.card, facts["base"])
+            return exported_files(partial(written_by, process, Arrays.decode(source)), backend.precision)
+        except (ConfigError, OpError) as error:
+            raise ConfigError(framed("", problem_of(error), f". With mended code, `{command}` exports it without training again")) from None
 
 
-def _traced(backend: ExportBackend, source: bytes) -> tuple[ModelProto, Mapping[str, Array], dict[str, Any]]:
-    """(the model, and what `tracing.trace` returns)."""
-    with tempfile.TemporaryDirectory() as folder, closing(backend.learner_process()) as process:
-        _, facts = process.call_function("fog_learning.training.learner:describe", {})
-        if not facts["has_module"]:
-            raise ConfigError(
-                "the Learner has no method module(weights), so there is nothing to export; add it with example_input() and train again, "
-                "or convert the model to ONNX yourself and `fogctl model push` it"
-            )
-        check_base("the version", backend.card, facts["base"])
+def no_module(flower: bool) -> Problem:
+    """Return the error of a Learner that has nothing to export."""
+    return public(f"the Flower app has no model to export; {FLOWER_REMEDY}" if flower else f"{NO_MODULE}; add it, and example_input()")
+
+
+def written_by(process: LearnerProcess, weights: dict[str, Array], **arguments: Any) -> tuple[Mapping[str, Array], Any]:
+    """Call `writing.write` in a Learner's process. Raises OpError."""
+    try:
+        return process.call_function("fog_learning.serving.export.writing:write", weights, **arguments)
+    except OpError as error:  # the process names the function that has failed, which is ours
+        problem = problem_of(error)
+        forms = (problem, problem.public, problem.unsealed)
+        raise OpError(Problem(*(form.removeprefix("write: ").replace("write raised", "the export raised", 1) for form in forms))) from None
+
+
+def exported_files(write: Write, precision: Precision = "float32") -> ExportFiles:
+    """Let a Learner write its module, and check and complete the file. Its notes name what is not served. Errors as of `learner_files`."""
+    with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "model.onnx")
-        trials, facts = process.call_function(
-            "fog_learning.serving.export.tracing:trace", Arrays.decode(source), file=str(file), opset=OPSET, sizes=TRIAL_ROWS
-        )
-        return anonymous(ModelProto.FromString(file.read_bytes())), trials, facts
+        arrays, reported = write(file=str(file), opset=OPSET, sizes=TRIAL_ROWS)
+        proto, facts = ModelProto.FromString(file.read_bytes()), msgspec.convert(reported, Facts)
+    if facts.library == "torch":
+        anonymous(proto)
+    unzip_maps(proto)
+    session = _session(proto)
+    compare(proto, session, _trials(facts, arrays))
+    classes, notes = scored_classes(facts.classes, session.outputs)
+    notes += _name_features(proto, facts.features, session.inputs[0])
+    declare(proto, classes=classes, image=facts.image, sound=facts.sound, example=arrays.get(REAL_ROWS))
+    if precision == "float16":
+        proto = with_float16(BlockModel(proto, {})).proto
+    with _about_the_graph():
+        files = described_files(proto.SerializeToString(deterministic=True))
+    notes = [*facts.notes, *notes, *(files.export.notes or ())]
+    return replace(files, export=replace(files.export, precision=precision, flops=facts.flops, notes=tuple(note[:500] for note in notes) or UNSET))
 
 
-def _compare(session: TrialSession, titles: Sequence[str], trials: Mapping[str, Array]) -> None:
-    """The tolerance is relative for outputs above 1, since a Learner's outputs may be in any unit."""
-    for title in titles:
-        results = session.run({spec.name: trials[f"{title}/{spec.name}"] for spec in session.inputs})
-        for spec, made in zip(session.outputs, results, strict=True):
-            expected = trials[f"{title}/{spec.name}"]
-            allowed = TOLERANCE * float(np.abs(expected[np.isfinite(expected)], dtype=np.float64).max(initial=1))
-            if (difference := largest_difference(made, expected)) > allowed:
-                raise ConfigError(
-                    f"{spec.name!r} of the export differs from that of the Learner's module by {difference:.2g} in {title}; "
-                    f"allowed is {allowed:.2g}. Does forward draw random numbers, or depend on the sizes of its inputs?"
-                )
+@contextmanager
+def _about_the_graph(remedy: str = "") -> Iterator[None]:
+    """Declare an error public, because it comes from the graph and from made-up inputs."""
+    try:
+        yield
+    except ConfigError as error:
+        raise ConfigError(public(f"{error}{remedy}")) from None
+
+
+def _session(proto: ModelProto) -> TrialSession:
+    has_float64 = any(tensor.data_type == TensorProto.DOUBLE and tensor.dims for tensor in proto.graph.initializer)
+    with _about_the_graph("; it lacks many operators in float64, so convert module and example with .float()" if has_float64 else ""):
+        return TrialSession(proto.SerializeToString())
+
+
+def _trials(facts: Facts, arrays: Mapping[str, Array]) -> dict[str, dict[str, Array]]:
+    values = {**arrays, **{key: np.array(words, object) for key, words in facts.texts.items()}}
+    return {title: {key.partition("/")[2]: array for key, array in values.items() if key.startswith(f"{title}/")} for title in facts.trials}
+
+
+def _name_features(proto: ModelProto, features: list[str], first: TensorSpec) -> list[str]:
+    """Write the names of the first input's columns; return a note if they do not fit."""
+    if not features or features == [info.name for info in proto.graph.input]:
+        return []
+    if first.shape[1:] != (len(features),):
+        return [f"`features` is not used: that needs an input of shape [rows, {len(features)}], but {first.name!r} is {list(first.shape)}"]
+    helper.set_model_props(proto, {each.key: each.value for each in proto.metadata_props} | {"features": msgspec.json.encode(features).decode()})
+    return []

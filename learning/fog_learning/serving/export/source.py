@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import numpy as np
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -13,17 +15,22 @@ from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import files_of
 from fog_common.wire.serving import ExitHead, Export
 from fog_common.wire.tensors import Buffer
+from fog_common.wire.text import printable
 from fog_learning.core.model_card import read_card
 from fog_learning.models.spec import ModelSpec
 from fog_learning.serving.exits.choice import table_problem
 from fog_learning.serving.export.borders import Chain
 from fog_learning.serving.export.files import ExportFiles, checked_file, model_files
 from fog_learning.serving.export.graph import BlockModel, GraphWriter
+from fog_learning.serving.export.learner_file import described_files
 from fog_learning.serving.export.plan import loss_refusal
 from fog_learning.serving.export.pushed import pushed_files
 from fog_learning.serving.export.result import SUBJECT, result_model
 from fog_learning.serving.export.screening import screen
 from fog_learning.serving.export.trial import ROWS, TrialSession, drawn_inputs
+
+MAX_NOTES: Final = 10
+"""That are taken from a node's export."""
 
 
 def is_result(content: bytes) -> bool:
@@ -78,10 +85,13 @@ def check_claimed(claimed: Export, store: FileStore, source: bytes, card: ModelC
 
 def _checked_learner(claimed: Export, store: FileStore) -> Export:
     """Only the Learner knows what its module takes and gives, so the file is checked like a pushed one."""
-    tried = checked_file(load_file(store, claimed.whole)).export
+    tried = described_files(load_file(store, claimed.whole)).export
     if claimed.precision == "int8" or claimed.blocks or claimed.exits or tried.signature.own_scale:
         raise ConfigError("the export of a Learner is one file in float32 or float16, without inputs named shift and divide")
-    return replace(tried, precision=claimed.precision, flops=claimed.flops)
+    if tried.whole != claimed.whole:
+        raise ConfigError("the coordinator would have to change the node's file to serve it; give both the same version of foglearn")
+    notes = tuple(printable(note, 500) for note in (claimed.notes or ())[:MAX_NOTES])
+    return replace(tried, precision=claimed.precision, flops=claimed.flops, notes=notes or UNSET)
 
 
 def _checked_heads(claimed: Export, model: BlockModel, store: FileStore) -> dict[str, ExitHead]:

@@ -20,6 +20,7 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.jobs import ModelCard
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.model_card import check_base
+from fog_learning.job.learner import LearnerSection
 from fog_learning.job.registered import card_learner
 from fog_learning.models import is_allowed
 from fog_learning.training.child import Mistake, build_learner, is_own_file
@@ -63,27 +64,52 @@ def load_learner(
         return arrays
     if project is None and not is_allowed(section.factory, allow_models):
         raise Refused(f"{path} is the result of the Learner {section.factory}, which allow_models does not name; add it, or pass project=FOLDER")
-    places = ({name: str(Path(place).expanduser().absolute()) for name, place in each.items()} for each in (datasets, weights))
+    with built_learner(path, card, section, project, allow_models, datasets, weights) as learner:
+        facts = describe(learner, arrays)[1]
+        if not facts["has_module"]:
+            return arrays
+        check_base(str(path), card, facts["base"])
+        return arrays if (module := whole_model(learner, arrays)) is None else module
+
+
+@contextmanager
+def built_learner(
+    path: Path,
+    card: ModelCard,
+    section: LearnerSection,
+    project: str | Path | None,
+    allow_models: Collection[str] = (),
+    datasets: Mapping[str, str | Path] | None = None,
+    weights: Mapping[str, str | Path] | None = None,
+) -> Iterator[Learner]:
+    """Build the Learner of a result. Within the block, the working folder is the project. Errors as of `fog_learning.load`."""
+    places = ({name: str(Path(place).expanduser().absolute()) for name, place in (each or {}).items()} for each in (datasets, weights))
     data_folder = (named := environ.get("FOGLEARN_DATA", "")) and str(Path(named).expanduser().absolute())
     context = _LocalContext(0, 1, card.seed or 0, "cpu", False, next(places), next(places), data_folder)
     folder = None if project is None else Path(project).expanduser().resolve()
     with ExitStack() as stack:
         stack.enter_context(_keeping_random_state())
         if folder is not None:
-            stack.enter_context(_importable(folder, section.factory, allow_models))
+            stack.enter_context(_importable(folder, section.reference, allow_models))
             stack.callback(chdir, Path.cwd())
             chdir(folder)  # as in the Learner's own process
         stack.callback(setattr, sys, "argv", sys.argv)
-        sys.argv = [section.factory]
+        sys.argv = [section.reference]
         try:
-            learner = build_learner(_factory(section.factory, folder), context, section.arguments)
+            learner = build_learner(
+                _flower_factory(section, folder) if section.flower else _factory(section.factory, folder), context, section.arguments
+            )
         except Mistake as error:
             raise ConfigError(f"{path}: {error}") from None
-        facts = describe(learner, arrays)[1]
-        if not facts["has_module"]:
-            return arrays
-        check_base(str(path), card, facts["base"])
-        return arrays if (module := whole_model(learner, arrays)) is None else module
+        yield learner
+
+
+def _flower_factory(section: LearnerSection, project: Path | None) -> Callable[..., Any]:
+    from fog_learning.training.flower import FlowerLearner
+
+    module, _, name = section.flower.partition(":")
+    client = getattr(importlib.import_module(module), name)
+    return lambda context, **arguments: FlowerLearner(context, client, arguments, section.config, str(project or ""))
 
 
 @contextmanager

@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,8 +24,9 @@ from fog_common.wire.api.jobs import ModelCard
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.model_card import job_card, short_digest
 from fog_learning.serving.export.files import checked_file
+from fog_learning.serving.export.learner import exported_files
 from fog_learning.serving.export.source import check_claimed, export_source
-from fog_learning.serving.export.tracing import trace
+from fog_learning.serving.export.writing import write
 from support import exported_learners
 from support.exported import answer, small_result, with_card
 from support.exporting import Fleet
@@ -146,24 +148,9 @@ def test_the_coordinator_believes_of_an_export_only_what_it_has_tried():
             check_claimed(claimed, store, source)
 
 
-class Given(exported_learners.Mean):
-    def __init__(self, module: Any, example: Any) -> None:
-        self.module, self.example_input = lambda weights: module, lambda: example
-
-
 class Two(nn.Module):
     def forward(self, left: Any, right: Any) -> Any:
         return left + right, left * 2
-
-
-class Branching(nn.Module):
-    def forward(self, rows: Any) -> Any:
-        return rows if rows.sum() > 0 else -rows
-
-
-class Words(nn.Module):
-    def forward(self, rows: Any) -> Any:
-        return ["yes"] * len(rows)
 
 
 @pytest.mark.slow
@@ -176,26 +163,8 @@ class Words(nn.Module):
     ids=["one-row", "tuples"],
 )
 def test_tensors_get_the_names_of_requests_and_answers(module: nn.Module, example: Any, names: list[str]):
-    trace(Given(module, example), ARRAYS, file="m.onnx", opset=18, sizes=(1,))
-    signature = checked_file(Path("m.onnx").read_bytes()).export.signature
+    signature = exported_files(partial(write, exported_learners.Given(module, example), ARRAYS)).export.signature
     assert [spec.name for spec in (*signature.inputs, *signature.outputs)] == names and signature.batches
-
-
-@pytest.mark.parametrize(
-    ("module", "example", "text"),
-    [
-        ([], torch.ones(2, 2), "only a torch.nn.Module"),
-        (nn.Identity(), None, "has no method example_input"),
-        (nn.Identity(), {"text": ["a"]}, "gave a list as 'text'"),
-        (Two(), (torch.ones(2, 2), torch.ones(1, 2)), "the same number of rows"),
-        (nn.Identity(), torch.ones(2, 2, dtype=torch.bfloat16), "cannot be served"),
-        (Words(), torch.ones(2, 2), "without a tensor"),
-        pytest.param(Branching(), torch.ones(2, 2), "control flow depends on data", marks=pytest.mark.slow),
-    ],
-)
-def test_what_cannot_be_exported_is_named(module: Any, example: Any, text: str):
-    with pytest.raises(ConfigError, match=text):
-        trace(Given(module, example), ARRAYS, file="m.onnx", opset=18, sizes=(1,))
 
 
 @pytest.mark.parametrize(
@@ -216,7 +185,7 @@ def test_the_export_answers_as_the_module(fleet: Fleet, option: str, tolerances:
 
 
 @pytest.mark.slow
-def test_a_file_that_differs_from_the_module_does_not_count(fleet: Fleet):
+def test_a_module_that_draws_random_numbers_is_not_exported(fleet: Fleet):
     fleet.train(**job(f"{MODULE}:Noisy"))
-    assert "'output' of the export differs from that of the Learner's module" in fleet.type("model export m", 1)
+    assert "'output' of the module of Noisy differs from call to call" in fleet.type("model export m", 1)
     assert not fleet.version.exports

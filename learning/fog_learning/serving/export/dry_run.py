@@ -1,0 +1,52 @@
+"""Export a Learner with its initial weights, and keep only the warnings: `python -m fog_learning.serving.export.dry_run FOLDER`.
+
+The other end is training/export_trial.py.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import pickle
+import sys
+from contextlib import closing
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+
+from fog_common.disclosure import Problem, framed, problem_of, public
+from fog_common.errors import FogError
+from fog_common.program.tether import die_with_parent
+from fog_learning.serving.export.writing import NO_MODULE, NOT_INSTALLED
+from fog_learning.training.export_trial import NOT_TRIED, SETUP_FILE, WARNINGS_FILE
+from fog_learning.training.process import LearnerProcess
+
+
+def dry_run(process: LearnerProcess, private: bool) -> list[Problem]:
+    """Return the warnings about an export. private: the module gets made-up values in place of its example."""
+    if lacking := [name for name in ("onnx", "onnxruntime") if find_spec(name) is None]:
+        return [public(f"{NOT_TRIED}this node lacks {', '.join(lacking)}; pip install 'foglearn[export-torch]', or [export-sklearn]")]
+    from fog_learning.serving.export.learner import exported_files, written_by
+
+    try:
+        files = exported_files(partial(written_by, process, {}, initial=True, made_up=private))
+    except FogError as error:
+        problem = problem_of(error)
+        if NO_MODULE in problem.public:
+            return []
+        if problem.public.startswith(NOT_INSTALLED):
+            return [framed(NOT_TRIED, problem)]
+        return [framed("the result cannot be served as the code is now: ", problem)]
+    return [framed("export: ", public(note)) for note in files.export.notes or ()]
+
+
+def main(folder: Path) -> None:
+    die_with_parent(os.getppid())
+    section, options, private = pickle.loads((folder / SETUP_FILE).read_bytes())
+    with closing(LearnerProcess(section, **options)) as process:
+        warnings = dry_run(process, private)
+    (folder / WARNINGS_FILE).write_text(json.dumps([[each, each.public, each.unsealed] for each in warnings]))
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))

@@ -1,0 +1,126 @@
+"""A Learner's scikit-learn estimator or pipeline as ONNX, by skl2onnx. Runs in the Learner's process."""
+
+from __future__ import annotations
+
+import warnings
+from typing import Any, Final
+
+import numpy as np
+from skl2onnx import convert_sklearn
+from skl2onnx.common.data_types import FloatTensorType, Int64TensorType, StringTensorType
+from sklearn.base import is_classifier
+from sklearn.compose import ColumnTransformer
+from sklearn.linear_model import SGDClassifier
+from sklearn.pipeline import Pipeline
+
+from fog_common.disclosure import Problem, public
+from fog_common.errors import ConfigError
+from fog_learning.serving.export.converted import Converted
+from fog_learning.training.learner import Arrays
+
+MAX_ROWS: Final = 256
+"""Of the example, on which the export is compared."""
+_TYPES: Final = {"f": FloatTensorType, "i": Int64TensorType, "O": StringTensorType}
+
+
+def convert(estimator: Any, example: Any, opset: int, made_up: bool) -> Converted:
+    """Export an estimator, which then computes in float32. Arguments and errors as of `writing.write`."""
+    steps = [step for _, step in estimator.steps] if isinstance(estimator, Pipeline) else [estimator]
+    columns = list(example.columns) if hasattr(example, "columns") else None
+    by_column = columns is not None and any(isinstance(step, ColumnTransformer) for step in steps)
+    inputs = {str(name): _rows(example[[name]], "f") for name in columns or ()} if by_column else {"input": _rows(example, "fiub")}
+    inputs = {name: _varied(rows, made_up) for name, rows in inputs.items()}
+    if columns is None:
+        given = inputs["input"]
+    elif by_column:
+        given = type(example)({name: rows[:, 0] for name, rows in zip(columns, inputs.values(), strict=True)})
+    else:
+        given = type(example)(inputs["input"], columns=columns)
+    types = [(name, _TYPES[rows.dtype.kind]([None, *rows.shape[1:]])) for name, rows in inputs.items()]
+    title = type(steps[-1]).__name__
+    try:
+        expected = _expected(estimator, steps[-1], given)
+    except Exception as error:  # a user's estimator may raise any exception
+        remedy = "give one batch as `predict` takes it, and an estimator with all its fitted attributes"
+        raise ConfigError(_problem(f"the {title} fails on its example input", error, remedy)) from None
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            options = {id(steps[-1]): {"zipmap": False}} if "probabilities" in expected else None
+            proto = convert_sklearn(estimator, "model", types, target_opset={"": opset, "ai.onnx.ml": 3}, options=options)
+    except Exception as error:  # those of skl2onnx have no common base
+        remedy = "replace that step, or let module() return an onnx.ModelProto"
+        raise ConfigError(_problem(f"skl2onnx cannot convert the {title}", error, remedy)) from None
+    _check_encoders(proto.graph)
+    if isinstance(steps[-1], SGDClassifier) and len(steps[-1].coef_) > 1:
+        _rank_raw_scores(proto.graph)
+    _name_outputs(proto.graph, list(expected))
+    features = [str(name) for name in columns or ()] if not by_column else []
+    return Converted(proto, {"the example": inputs | expected}, features=features)
+
+
+def _problem(what: str, error: Exception, remedy: str) -> Problem:
+    kind, cause = type(error).__name__, " ".join(str(error).split())[:200]
+    return Problem(f"{what}: {kind}: {cause}; {remedy}", f"{what}: {kind}; {remedy}")
+
+
+def _rows(example: Any, float_kinds: str) -> np.ndarray[Any, Any]:
+    """The example as float32 if its dtype is of these kinds, and otherwise as int64 or words."""
+    rows: np.ndarray[Any, Any] = np.asarray(example.toarray() if hasattr(example, "toarray") else example)
+    if rows.ndim not in (1, 2) or not len(rows):
+        raise ConfigError(public("example_input must give an array or a DataFrame with a row for each example, and at least one"))
+    rows = rows[:MAX_ROWS]
+    if rows.dtype.kind in float_kinds:
+        rows = rows.astype(np.float32)
+    elif rows.dtype.kind in "iub":
+        rows = rows.astype(np.int64)
+    else:
+        rows = rows.astype(str).astype(object)
+    return rows
+
+
+def _varied(rows: np.ndarray[Any, Any], made_up: bool) -> np.ndarray[Any, Any]:
+    """Random numbers in place of private ones, and of an example such as np.zeros, which would hide most faults of an export."""
+    if rows.dtype.kind == "f" and (made_up or np.unique(rows).size == 1):
+        return np.random.default_rng(0).random(rows.shape, np.float32)
+    return np.ones_like(rows) if made_up and rows.dtype.kind == "i" else rows
+
+
+def _expected(estimator: Any, last: Any, rows: Any) -> Arrays:
+    """The outputs that are served, in the order in which skl2onnx gives them."""
+    if not hasattr(estimator, "predict"):
+        return {"output": np.asarray(estimator.transform(rows))}
+    predicted = np.asarray(estimator.predict(rows))
+    if not is_classifier(estimator):
+        return {"output": predicted}
+    if hasattr(estimator, "predict_proba"):
+        return {"label": predicted, "probabilities": np.asarray(estimator.predict_proba(rows))}
+    has_a_score_per_class = not hasattr(last, "support_") and len(getattr(last, "coef_", ())) == len(last.classes_)
+    if has_a_score_per_class:
+        return {"label": predicted, "scores": estimator.decision_function(rows)}
+    return {"label": predicted}
+
+
+def _check_encoders(graph: Any) -> None:
+    for node in graph.node:
+        if node.op_type == "OneHotEncoder" and any(each.name == "zeros" and not each.i for each in node.attribute):
+            raise ConfigError(public('a served model must take unknown categories; write OneHotEncoder(handle_unknown="ignore")'))
+
+
+def _rank_raw_scores(graph: Any) -> None:
+    """Take the label from the scores, as `predict` does. skl2onnx takes it from sigmoids, several of which may be rounded to 1."""
+    product = [node for node in graph.node if node.op_type == "MatMul"][-1]
+    scores = next(node for node in graph.node if node.op_type == "Add" and product.output[0] in node.input)
+    [node for node in graph.node if node.op_type == "ArgMax"][-1].input[0] = scores.output[0]
+
+
+def _name_outputs(graph: Any, names: list[str]) -> None:
+    """Give the first outputs these names, and remove the others."""
+    del graph.output[len(names) :]
+    inner = {tensor: f"{tensor}.inner" for node in graph.node for tensor in node.output if tensor in names}
+    renamed = inner | {info.name: name for info, name in zip(graph.output, names, strict=True)}
+    for node in graph.node:
+        for tensors in (node.input, node.output):
+            tensors[:] = [renamed.get(tensor, tensor) for tensor in tensors]
+    for info in graph.output:
+        info.name = renamed[info.name]

@@ -1,0 +1,65 @@
+"""Which output of a Learner's export has the classes that it names. Nothing is guessed, and nothing is dropped without a note."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from fog_common.disclosure import Problem, public
+from fog_common.errors import ConfigError
+from fog_common.wire.serving import TensorSpec
+
+MAX_SHOWN_NAMES: Final = 6
+
+
+def scored_classes(classes: Mapping[str, list[str]], outputs: Sequence[TensorSpec]) -> tuple[dict[str, list[str]], list[str]]:
+    """Find the output with a score for each class.
+
+    Args:
+        classes: The names by output, which is '' if the Learner has named none.
+        outputs: Those of the model.
+
+    Returns:
+        The names by that one output, or {}; and notes that say why they are not used.
+
+    Raises:
+        ConfigError: Several outputs fit, or the named one does not.
+    """
+    if not classes:
+        return {}, []
+    if len(classes) > 1:
+        raise ConfigError(public(f"`classes` names the outputs {_listed(list(classes))}, but an answer has one class; keep one of them"))
+    ((named, names),) = classes.items()
+    candidates = [spec for spec in outputs if named in ("", spec.name)]
+    if not candidates:
+        raise ConfigError(public(f"`classes` names the output {named!r}, but the module has only {_listed([spec.name for spec in outputs])}"))
+    if numbers := next((spec for spec in candidates if _holds_labels(spec, bool(named))), None):
+        return {}, [f"`classes` is not used: {numbers.name!r} has the numbers of classes, and answers give them as they are"]
+    fitting = [spec for spec in candidates if spec.shape[1:] == (len(names),) and spec.datatype != "BYTES"]
+    if len(fitting) > 1:
+        raise ConfigError(_question([spec.name for spec in fitting], names))
+    if fitting:
+        return {fitting[0].name: names}, []
+    shapes = ", ".join(f"{spec.name!r} is {list(spec.shape)}" for spec in candidates[:MAX_SHOWN_NAMES])
+    if named and len(candidates[0].shape) == 2 and candidates[0].shape[1] > 1:
+        raise ConfigError(public(f"`classes` has {len(names)} names, but {shapes}; give a name for each column"))
+    return {}, [f"`classes` is not used, so answers have no class: that needs an output of shape [rows, {len(names)}], but {shapes}"]
+
+
+def _holds_labels(spec: TensorSpec, is_named: bool) -> bool:
+    """Whether it is the `labels` of a detector, whose `scores` could have as many columns as there are classes by chance."""
+    return "INT" in spec.datatype and (is_named or (spec.name.endswith("labels") and len(spec.shape) > 1))
+
+
+def _question(outputs: list[str], names: list[str]) -> Problem:
+    def text(value: str) -> str:
+        lines = " or ".join(f'classes={{"{output}": {value}}}' for output in outputs[:3])
+        return f"`classes` fits the outputs {_listed(outputs)}; say which has the classes: {lines}"
+
+    full = text(json.dumps(names, ensure_ascii=False) if len(names) <= MAX_SHOWN_NAMES else "NAMES")
+    return Problem(full, text("NAMES"), full)  # the names may come from the rows
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(map(repr, names[:MAX_SHOWN_NAMES])) + (", …" if len(names) > MAX_SHOWN_NAMES else "")

@@ -1,0 +1,143 @@
+"""The part of a Learner's export that runs in the Learner's own process. Of foglearn it imports nothing that needs more than numpy."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from importlib.util import find_spec
+from numbers import Integral
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+from fog_common.disclosure import public
+from fog_common.errors import ConfigError
+from fog_learning.serving.export.converted import Converted
+from fog_learning.training.child import as_arrays
+from fog_learning.training.learner import Arrays, Learner, whole_model
+
+NO_MODULE: Final = "the Learner has no method module(weights) that returns a model"
+NOT_INSTALLED: Final = "the Learner's environment lacks"
+REAL_ROWS: Final = "real rows"
+"""The name of the array by which the scale of a declared image or sound is checked."""
+
+
+def write(
+    learner: Learner, weights: Arrays, *, file: str, opset: int, sizes: Sequence[int], initial: bool = False, made_up: bool = False
+) -> tuple[Arrays, dict[str, Any]]:
+    """Write the Learner's module with these weights as ONNX.
+
+    Args:
+        learner: It gives the module, the example input and the declarations.
+        weights: The arrays of its result.
+        file: Where the model is written.
+        opset: ONNX's version of operators.
+        sizes: Numbers of rows of the batches with which the file will be compared.
+        initial: Take the Learner's initial weights instead.
+        made_up: Use only the shapes and types of the example, whose values may be private rows.
+
+    Returns:
+        The inputs and expected outputs of each trial, as `TRIAL/NAME`; and the fields of `learner.Facts`.
+
+    Raises:
+        ConfigError: The Learner gives no module or no example, or they cannot be exported.
+    """
+    name = type(learner).__name__
+    module = whole_model(learner, as_arrays("initial_weights", learner.initial_weights()) if initial else weights)
+    library = _library(name, module)
+    declared = {key: getattr(learner, key, None) for key in ("image", "sound")}
+    media = {key: _plain(value) for key, value in declared.items() if isinstance(value, Mapping)}
+    arrays: Arrays = {}
+    if library == "onnx":
+        converted = Converted(module)
+    elif library == "torch":
+        _require(("onnx", "onnxscript"), "export-torch")
+        from fog_learning.serving.export.tracing import real_rows, trace
+
+        converted = trace(name, module, _example(learner), opset, sizes, made_up)
+        if media and not made_up and (rows := real_rows(learner, module)) is not None:
+            arrays[REAL_ROWS] = rows
+    else:
+        _require(("onnx", "skl2onnx"), "export-sklearn")
+        from fog_learning.serving.export.estimators import convert
+
+        converted = convert(module, _example(learner), opset, made_up)
+    for key, value in declared.items():
+        if isinstance(value, int | str | tuple):  # a Learner may have an attribute of that name for another purpose
+            converted.notes.append(f"`{key}` is not used: it is a {type(value).__name__}; declare the input with a dict")
+    Path(file).write_bytes(converted.proto.SerializeToString())
+    texts: dict[str, Any] = {}
+    for title, trial in converted.trials.items():
+        for key, array in trial.items():
+            if array.dtype.kind in "OU":  # only numbers travel as arrays
+                texts[f"{title}/{key}"] = array.astype(str).tolist()
+            else:
+                arrays[f"{title}/{key}"] = array
+    facts = {"library": library, "trials": list(converted.trials), "texts": texts, "flops": converted.flops, "notes": converted.notes, **media}
+    features = converted.features or _names(getattr(learner, "features", None)) or []
+    return arrays, {**facts, "classes": _classes(getattr(learner, "classes", None), converted.notes), "features": features}
+
+
+def _library(learner: str, module: Any) -> str:
+    if module is None:
+        raise ConfigError(public(NO_MODULE))
+    for library, package, base in (("torch", "torch.nn", "Module"), ("sklearn", "sklearn.base", "BaseEstimator"), ("onnx", "onnx", "ModelProto")):
+        if package in sys.modules and isinstance(module, getattr(sys.modules[package], base)):
+            return library
+    kinds = "a torch.nn.Module, a scikit-learn estimator, or an onnx.ModelProto that you convert it to"
+    raise ConfigError(public(f"{learner}.module gave a {type(module).__name__}; return {kinds}"))
+
+
+def _require(packages: Iterable[str], extra: str) -> None:
+    if lacking := [name for name in packages if find_spec(name) is None]:
+        raise ConfigError(public(f"{NOT_INSTALLED} {', '.join(lacking)}; pip install {' '.join(lacking)}, or 'foglearn[{extra}]'"))
+
+
+def _example(learner: Learner) -> Any:
+    if (example := learner.example_input()) is None:
+        name = type(learner).__name__
+        raise ConfigError(public(f"{name} has no method example_input(), which the export needs; return one batch of inputs for its module"))
+    return example
+
+
+def _classes(value: Any, notes: list[str]) -> dict[str, list[str]]:
+    """The names of the classes by output; that is '' if the Learner names none."""
+    if value is None:
+        return {}
+    if (names := _names(value)) is not None:
+        return {"": names} if names else {}
+    if isinstance(value, Mapping):
+        by_output = {str(output): names for output, each in value.items() if (names := _names(each))}
+        if len(by_output) == len(value):
+            return by_output
+    notes.append(f"`classes` is not used: it is a {type(value).__name__}; give a list of names in the order of the scores")
+    return {}
+
+
+def _names(value: Any) -> list[str] | None:
+    """Read a list of names, their number, a dict of names by number or one of numbers by name; None for anything else."""
+    if isinstance(value, Integral):
+        return [str(number) for number in range(int(value))]
+    if isinstance(value, Mapping):
+        for pairs in (list(value.items()), [(number, name) for name, number in value.items()]):
+            by_number = {int(number): name for number, name in pairs if isinstance(number, Integral)}
+            if sorted(by_number) == list(range(len(value))):
+                return [str(by_number[number]) for number in range(len(value))]
+        return None
+    if getattr(value, "ndim", None) == 1:
+        value = value.tolist()
+    if isinstance(value, list | tuple | range) and all(np.isscalar(name) for name in value):
+        return [str(name) for name in value]
+    return None
+
+
+def _plain(value: Any) -> Any:
+    """The value in the types of JSON."""
+    if isinstance(value, Mapping):
+        return {str(key): _plain(each) for key, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [_plain(each) for each in value]
+    if hasattr(value, "tolist"):
+        return value.tolist()
+    return value if value is None or isinstance(value, str | int | float) else str(value)
