@@ -23,6 +23,7 @@ from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
+from types import FrameType
 from typing import Any, Final, TypeVar
 
 import numpy as np
@@ -285,8 +286,11 @@ def _device(wanted: str) -> str:
 def _at_most(seconds: float) -> Iterator[None]:
     """Leave the block after so many seconds; 0: no limit."""
 
-    def interrupt(number: int, frame: object) -> None:
-        raise _TrialOver
+    def interrupt(number: int, frame: FrameType | None) -> None:
+        # An import that is cut off leaves broken modules behind, and torch imports much when the first optimiser is built.
+        if not any(each.f_code.co_filename.startswith("<frozen importlib") for each, _ in traceback.walk_stack(frame)):
+            raise _TrialOver
+        signal.setitimer(signal.ITIMER_REAL, 0.1)
 
     if not seconds:
         yield

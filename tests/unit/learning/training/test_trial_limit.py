@@ -1,0 +1,22 @@
+"""The time limit of the preflight's trial."""
+
+from __future__ import annotations
+
+import signal
+import sys
+
+from fog_learning.training.child import _at_most
+
+
+def test_the_limit_lets_an_import_end_first(tmp_path, monkeypatch):
+    (tmp_path / "slow_import.py").write_text("import signal\n\nsignal.raise_signal(signal.SIGALRM)\nDONE = True\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    handler = signal.getsignal(signal.SIGALRM)
+    try:
+        with _at_most(60):
+            __import__("slow_import")
+            while True:
+                signal.pause()
+    finally:
+        signal.signal(signal.SIGALRM, handler)
+    assert sys.modules.pop("slow_import").DONE
