@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import numpy as np
 
@@ -16,7 +16,6 @@ from fog_learning.serving.inference.arrays import array_tensor, tensor_array, va
 from fog_learning.serving.inference.checks import DTYPES, HOW_TO_DECLARE
 from fog_learning.serving.inference.messages import InferAnswer, InferTensor
 from fog_learning.serving.inference.scores import class_probabilities
-from foglearn.inference import InferenceClient
 from foglearn.media import media_array, media_requests
 
 if TYPE_CHECKING:
@@ -25,6 +24,25 @@ if TYPE_CHECKING:
 REQUEST_BYTES: Final = 1 << 19
 REQUEST_ROWS: Final = 256
 """More rows are sent in several requests."""
+
+
+class _Route(Protocol):
+    @property
+    def model(self) -> str: ...
+
+
+class ServedModel(Protocol):
+    """What answers requests, as `InferenceClient` does."""
+
+    @property
+    def route(self) -> _Route: ...
+
+    @property
+    def signature(self) -> Signature: ...
+
+    def signature_of(self, version: int) -> Signature: ...
+
+    def infer(self, inputs: Sequence[InferTensor], id: str = "", deadline_s: float = 10.0, version: int = 0) -> tuple[str, InferAnswer]: ...
 
 
 @dataclass(frozen=True, eq=False)
@@ -168,7 +186,7 @@ def _strings(where: str, value: Any) -> Array:
     return x
 
 
-def predict(model: InferenceClient, arrays: list[Array], id: str, deadline_s: float, version: int = 0) -> Prediction:
+def predict(model: ServedModel, arrays: list[Array], id: str, deadline_s: float, version: int = 0) -> Prediction:
     """Ask about the arrays of all inputs. deadline_s: of each request. version: 0 = that which answers. Errors of `InferenceClient.infer`."""
     replies, expected = [], model.signature_of(version) if version else model.signature
     media = expected.takes_media and arrays[0].dtype == object

@@ -9,10 +9,10 @@ import re
 import symtable
 import tempfile
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from importlib.util import decode_source, find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -31,6 +31,7 @@ from fog_common.wire.modules import FACTORY, MAX_MODULE_BYTES, ShippedModule
 from fog_common.wire.projects import pinned_project
 from fog_common.wire.serving import Export, Precision
 from foglearn.client import Client
+from foglearn.declaration import Declaration
 from foglearn.files import check_upload, download, upload
 from foglearn.following import poll
 from foglearn.keys import read_key
@@ -88,13 +89,25 @@ class Registry:
         """
         return self._client.ask(ReadModel(model)).version
 
-    def push(self, file: str | os.PathLike[str], name: str = "", *, weights: bool = False) -> str:
+    def push(
+        self,
+        file: str | os.PathLike[str],
+        name: str = "",
+        *,
+        weights: bool = False,
+        image: Mapping[str, Any] | None = None,
+        sound: Mapping[str, Any] | None = None,
+        classes: Sequence[str] | Mapping[str, Sequence[str]] | None = None,
+    ) -> str:
         """Add a file as the next version of a model, and wait for the coordinator's check.
 
         Args:
             file: A .onnx file, or a .safetensors file: a result, or pretrained weights that jobs name as `weights: NAME:N`.
             name: The model's name; by default that of the file.
             weights: Take it as pretrained weights even if it looks like a result.
+            image: How a photo becomes the input of an ONNX model, such as `{"scale": (0, 1), "fit": "stretch"}`. It then takes JPEG and PNG files.
+            sound: The same for WAV files, such as `{"rate": 16000}`.
+            classes: The names of an ONNX model's classes; if it has several outputs, as `{OUTPUT: names}`.
 
         Returns:
             NAME:N. A file that is a version of this model already keeps its number.
@@ -102,12 +115,13 @@ class Registry:
         Raises:
             ConfigError: The file cannot be read, is too large, or fails the check.
         """
-        path = Path(file).expanduser()
+        path, declaration = Path(file).expanduser(), Declaration(image, sound, classes)
+        declaration.check_file(path)
         if weights or is_base(path):
             check_base(path)
             return push_weights(self._client, model_name(path, name), path).model
-        source = model_source(path)
-        pushed = push_model(self._client, model_name(path, name), source)
+        source = declaration.written(path, model_source(path))
+        pushed = declaration.confirmed(self._client, push_model(self._client, model_name(path, name), source))
         for text in pushed.notes or ():
             warnings.warn(text, stacklevel=2)
         return pushed.model

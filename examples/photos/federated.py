@@ -77,5 +77,5 @@ def learner(context, data=None, epochs=10):
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3, weight_decay=0.05)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, epochs)
     loop = dict(train=train, evaluate=evaluate, optimizer=optimizer, scheduler=scheduler, keep_state=True)
-    export = dict(example_input=torch.zeros(2, 3, SIZE, SIZE), classes=CLASSES)
+    export = dict(example_input=torch.zeros(2, 3, SIZE, SIZE), classes=CLASSES, image=dict(scale=(0, 1), fit="stretch", resample="bicubic"))
     return foglearn.TorchLearner(context, model, loader("train"), loader("test"), **loop, **export)

@@ -39,6 +39,7 @@ WHOLE: Final = ""
 SUFFIXES: Final = {
     rb"\x89PNG": ".png",
     rb"\xff\xd8": ".jpg",
+    rb"(?s)(RIFF|RF64)....WAVE|fLaC\0|OggS\0|ID3[\2-\4]": ".wav",
     rb"\x93NUMPY": ".npy",
     rb"(?s)PK\x03\x04.*xl/workbook": ".xlsx",
     rb"PK\x03\x04": ".npz",

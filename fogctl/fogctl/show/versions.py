@@ -11,6 +11,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelDetails, ModelRow, ModelVersion
 from fog_common.wire.serving import Export, Signature, TensorSpec
+from fog_common.wire.text import printable
 from fog_learning.data.served_columns import column_order, some_names
 from fogctl.show.output import aligned, error_bar_rows, listing, moment, named_metrics, number, size
 
@@ -74,11 +75,21 @@ def _facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
         yield "classes", _some(export.signature.classes) if version.card is None else ""
         yield "inputs", _tensors(export.signature.inputs)
         yield from _column_facts(export.signature)
+        yield from _media_facts(export.signature)
         yield "outputs", _tensors(export.signature.outputs)
+        yield from (("note", printable(note, 500)) for note in dict.fromkeys(note for each in version.exports.values() for note in each.notes or ()))
     elif version.card is not None:
         yield "columns", some_names(version.card.inputs.features) if version.card.inputs is not None else ""
         yield "windows", str(version.card.inputs.windows or "") if version.card.inputs is not None else ""
         yield "exports", "none yet"
+
+
+def _media_facts(signature: Signature) -> Iterator[tuple[str, str]]:
+    if image := signature.declared_image:
+        resized = f" from {image.resize[0]} x {image.resize[1]}" if image.resize else ""
+        yield "image", f"{image.size[0]} x {image.size[1]}{resized}, {image.fit}, {image.resample}; {image.units}"
+    if sound := signature.sound:
+        yield "sound", f"{sound.length} {sound.units}"
 
 
 def _column_facts(signature: Signature) -> Iterator[tuple[str, str]]:
@@ -96,6 +107,7 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
     yield "privacy", card.privacy.text if card.privacy else ""
     if card.learner is not UNSET:
         yield "learner", str(card.learner.get("import") or card.learner.get("flower") or "")
+        yield "strategy", card.strategy or ""
         shared = card.inputs.shared if card.inputs is not None else UNSET
         yield "holds", "" if shared is UNSET else f"the {shared.values} values that the nodes shared"
         yield "frozen base", f"{card.base_digest[:16]}, not in the file" if card.base_digest else ""

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
+from fog_common.config import assignment
 from fog_common.errors import ConfigError
 from fog_common.wire.api.verbs import ListModels, ReadModel, RemoveModel
 from fog_common.wire.text import printable
@@ -36,14 +37,25 @@ def push(
     scale: ScaleOption = "",
     model: ModelOption = "",
     weights: Annotated[bool, typer.Option("--weights", help="Treat FILE as pretrained weights for jobs, even if it looks like a result.")] = False,
+    image: Annotated[
+        list[str] | None,
+        typer.Option(metavar="KEY=VALUE", help="Let an ONNX model take JPEG and PNG files, as in --image scale=0,1 --image fit=stretch."),
+    ] = None,
+    sound: Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="Let an ONNX model take WAV files, as in --sound rate=16000.")] = None,
+    classes: Annotated[
+        str, typer.Option(metavar="[OUTPUT=]A,B,…", help="The classes of an ONNX model, and if it has several outputs, the one with their scores.")
+    ] = "",
 ) -> None:
     """Upload a file as the next version of a model or module.
 
     The coordinator checks a model before it accepts it.
     """
     from foglearn import registry
+    from foglearn.declaration import Declaration
 
     file = file.expanduser()
+    declaration = Declaration(_keys("--image", image), _keys("--sound", sound), _classes(classes))
+    declaration.check_file(file)
     if (trained_on or scale or model) and (module or file.suffix != ".safetensors"):
         raise ConfigError("--trained-on, --scale and --model describe a .safetensors file of format version 1; leave them out")
     if weights and (module or trained_on or scale or model):
@@ -57,11 +69,36 @@ def push(
         _push_weights(session, file, registry.model_name(file, name))
         return
     source = registry.model_source(file, supplied(trained_on, scale, model) if file.suffix == ".safetensors" else None, session.out.note)
-    name = registry.model_name(file, name)
+    name, source = registry.model_name(file, name), declaration.written(file, source)
     with session.client() as client:
         body = registry.push_model(client, name, source, lambda: session.out.note(f"the coordinator is checking {file.name}"))
+        body = declaration.confirmed(client, body)
     notes = [printable(text, 500) for text in body.notes or ()]
     session.out.result(body, [f"{file.name} is {body.model}{' already' if body.repeated else ''}", *notes])
+
+
+def _keys(option: str, settings: list[str] | None) -> dict[str, Any] | None:
+    """The keys of a repeated KEY=VALUE. A list needs no brackets, which a shell may take for a pattern."""
+    if not settings:
+        return None
+    keys = {}
+    for setting in settings:
+        key, _, value = setting.partition("=")
+        if "=" in value:
+            raise ConfigError(f"{option}: give one KEY=VALUE at a time, as in {option} {key}=… {option} …")
+        if not value:
+            raise ConfigError(f"{option}: expected KEY=VALUE, got {printable(setting, 60)!r}; `fogctl docs photos-and-sound` lists the keys")
+        keys[key] = assignment(f"{key}=[{value.strip('[]()')}]" if "," in value else setting, option)[1]
+    return keys
+
+
+def _classes(text: str) -> list[str] | dict[str, list[str]] | None:
+    if not text:
+        return None
+    names_output = "=" in text.partition(",")[0]
+    output, _, listed = text.partition("=") if names_output else ("", "", text)
+    names = [name.strip() for name in listed.split(",")]
+    return {output: names} if output else names
 
 
 def _push_weights(session: Session, file: Path, name: str) -> None:

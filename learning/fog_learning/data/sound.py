@@ -38,6 +38,7 @@ _OTHER_FORMATS: Final = {
     b"\xff\xf3": "MP3",
     b"\x1aE\xdf\xa3": "WebM",
     b"FORM": "AIFF",
+    b"RIFX": "big-endian RIFX",
 }
 _CONVERT: Final = "convert it, as with `ffmpeg -i FILE out.wav`"
 
@@ -80,7 +81,7 @@ def read_wav(content: bytes) -> Recording:
     """Read the header, and find the samples. Raises BadSound."""
     if not content.startswith((b"RIFF", b"RF64")) or not b"WAVE".startswith(content[8:12]):
         raise BadSound(_not_wav(content))
-    at, header = 12, None
+    at, header, long_size = 12, None, None
     for _ in range(MAX_CHUNKS):
         if at + 8 > len(content):
             raise BadSound("is truncated or damaged before its samples; copy or send all of it")
@@ -88,8 +89,10 @@ def read_wav(content: bytes) -> Recording:
         rest = memoryview(content)[at + 8 :]
         if name == b"fmt ":
             header = bytes(rest[: min(size, 40)])
+        elif name == b"ds64":  # where RF64 keeps the size of its samples
+            long_size = int.from_bytes(rest[8:16], "little")
         elif name == b"data" and header is not None:
-            return _recording(header, _samples(rest, size))
+            return _recording(header, _samples(rest, long_size or size))
         at += 8 + size + size % 2
     raise BadSound("is damaged; save it again")
 

@@ -10,6 +10,7 @@ from typing import Any, Final
 import numpy as np
 from onnx import ModelProto, TensorProto, ValueInfoProto, helper
 
+from fog_common.disclosure import public
 from fog_common.errors import ConfigError
 from fog_common.mismatch import suggest
 from fog_common.wire.media import DeclaredImage, SoundInput
@@ -40,7 +41,10 @@ def declare(
         sound: The same.
         example: Rows of the input, with which the declared scale is compared.
     """
-    declared = write_input(proto, image, sound)
+    try:
+        declared = write_input(proto, image, sound)
+    except ConfigError as error:  # it is about the code, and not about any rows
+        raise ConfigError(public(str(error))) from None
     if declared is not None and example is not None:
         check_scale(declared, example)
     if classes:

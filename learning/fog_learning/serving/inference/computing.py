@@ -65,10 +65,16 @@ def load_failure(error: Exception) -> str:
 def infer(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:
     """Compute requests that differ in their first axis only as one batch; if that fails, each alone. numbers: batch, its number; max_batch."""
     session: ModelSession = inputs["session"]
-    options, feeds, refusals = session.begin(int(numbers["batch"])), [], {}
+    options = session.begin(int(numbers["batch"]))
     if "max_batch" in numbers:
         session.limit(int(numbers["max_batch"]))
-    for at, request in enumerate(inputs["argument"]):
+    return {"result": computed(session, inputs["argument"], options)}, {}
+
+
+def computed(session: ModelSession, requests: Sequence[InferTensors], options: Terminable) -> list[InferTensors | InferRefusal]:
+    """The outputs or the refusal of each request that was checked."""
+    feeds, refusals = [], {}
+    for at, request in enumerate(requests):
         try:
             feeds.append(session.feed(request, options))
         except DataError as error:
@@ -76,7 +82,7 @@ def infer(backend: SessionBackend, task: str, inputs: Mapping[str, Any], numbers
     results = _together(session, feeds, options) or [_alone(session, feed, options) for feed in feeds]
     for at, refusal in refusals.items():
         results.insert(at, refusal)
-    return {"result": results}, {}
+    return results
 
 
 def _together(session: ModelSession, feeds: list[Feed], options: Terminable) -> list[InferTensors | InferRefusal]:

@@ -20,6 +20,8 @@ PIXELS: Final = (0.0, 255.0)
 INT16: Final = (-32768.0, 32767.0)
 _WHOLE_PIXELS: Final = ("UINT8", "UINT16", "INT16", "INT32", "INT64")
 _Positive = Annotated[float, Meta(gt=0, le=1e6)]
+_Sides = Annotated[tuple[Side, ...], Meta(min_length=2, max_length=2)]
+"""msgspec misreads a tuple of fixed length in a union with a bounded number."""
 _Keys = TypeVar("_Keys")
 
 
@@ -30,9 +32,9 @@ class ImageKeys(Struct, frozen=True, forbid_unknown_fields=True):
     mean: Finite | tuple[Finite, ...] = ()
     std: _Positive | tuple[_Positive, ...] = ()
     fit: Fit | None = None
-    resize: Side | tuple[Side, Side] | None = None
+    resize: Side | _Sides | None = None
     resample: Resample = "bilinear"
-    size: Side | tuple[Side, Side] | None = None
+    size: Side | _Sides | None = None
     channels: Literal[1, 3] | None = None
     channels_last: bool | None = None
     bgr: bool = False
@@ -142,8 +144,10 @@ def _per_channel(key: str, value: float | tuple[float, ...], channels: int) -> t
     return values * channels if len(values) == 1 else values
 
 
-def _pair(value: int | tuple[int, int] | None) -> tuple[int, int] | None:
-    return (value, value) if isinstance(value, int) else value
+def _pair(value: int | tuple[int, ...] | None) -> tuple[int, int] | None:
+    if value is None:
+        return None
+    return (value, value) if isinstance(value, int) else (value[0], value[1])
 
 
 def _sound(given: Any, spec: TensorSpec) -> tuple[SoundInput, tuple[int, ...]]:

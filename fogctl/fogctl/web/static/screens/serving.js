@@ -6,6 +6,7 @@ import { html, useState } from "../preact.js";
 import { Card, Table, badge, empty, meter, nodeLink, notice, pending, select, sentence, tiles } from "../widgets.js";
 
 const MOST_BYTES = 32 * 2 ** 20;
+const MAX_VALUES = 100;
 
 /** A job with its `rollout`, once it has begun to serve. */
 export const withRollout = async (job) =>
@@ -43,20 +44,24 @@ export function Rollout({ rollout, name = "Rollout", children }) {
     <//>`;
 }
 
+/** A value or nested lists of them; of a large tensor only the first values. */
+function values(tensor) {
+  const flat = [tensor].flat(Infinity);
+  const nested = (each) => (Array.isArray(each) ? `[${each.map(nested).join(", ")}]` : short(each));
+  if (flat.length > MAX_VALUES) return `${flat.slice(0, 8).map(nested).join(", ")}, … (${flat.length} values)`;
+  return [tensor].flat().map(nested).join(", ") || "none";
+}
+
 function answers(found) {
+  const outputs = Object.entries(found.outputs);
+  const named = outputs.length > 1 && !("anomalies" in found) ? outputs : [];
   const probability = (row) => row.scores?.[row.answer];
   const columns = [
     ["Sample", (row) => row.row],
-    [
-      "Answer",
-      (row) =>
-        [row.answer]
-          .flat()
-          .map((value) => short(value))
-          .join(", "),
-    ],
+    (!named.length || "accuracy" in found) && ["Answer", (row) => values(row.answer)],
     found.answers.some((row) => probability(row) != null) && ["Probability", (row) => meter(probability(row), figure(probability(row)))],
     "anomalies" in found && ["Score", (row) => figure(row.score), "number"],
+    ...named.map(([name, all]) => [name, (row) => values(all.length === found.rows ? all[found.answers.indexOf(row)] : all), "text"]),
   ];
   const metrics = ["accuracy", "rmse"]
     .filter((key) => found[key] != null)
@@ -86,7 +91,7 @@ function Trial({ model, nodes }) {
   return html`
     <${Card} name="Try it" tools=${select("Node that answers", node, setNode, [["", "any node"], ...nodes.map((each) => [each.node])])}>
       <div class="body">
-        <label>An image, a table, an array or a text file<input type="file" onChange=${send} /></label>
+        <label>An image, a WAV file, a table, an array or a text file<input type="file" onChange=${send} /></label>
         <pre class="command">${commandLine(["infer", model, name, ...(node ? ["--node", node] : [])])}</pre>
       </div>
       ${busy && pending({})}${notice(error, "bad")}${found && answers(found)}

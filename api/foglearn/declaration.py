@@ -1,0 +1,83 @@
+"""What a user says of an ONNX file while pushing it. It is written into the file's metadata, so that it stays with the model."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError
+from fog_common.wire.api.models import Pushed
+from fog_common.wire.api.verbs import ReadModel
+
+if TYPE_CHECKING:
+    from foglearn.client import Client
+
+
+class Declaration(NamedTuple):
+    """The arguments of `Registry.push`, unchecked. All errors are ConfigError."""
+
+    image: Mapping[str, Any] | None = None
+    sound: Mapping[str, Any] | None = None
+    classes: Sequence[str] | Mapping[str, Sequence[str]] | None = None
+
+    @property
+    def is_empty(self) -> bool:
+        return all(each is None for each in self)
+
+    def check_file(self, file: Path) -> None:
+        if not self.is_empty and file.suffix != ".onnx":
+            raise ConfigError(f"image, sound and classes describe an ONNX file, which {file.name} is not; leave them out")
+
+    def written(self, file: Path, source: Path | bytes) -> Path | bytes:
+        """Return what is uploaded for the file. source: what would be without a declaration."""
+        if self.is_empty:
+            return source
+        if find_spec("onnx") is None:
+            raise ConfigError("declaring an image, a sound or classes needs the package onnx here: pip install 'foglearn[export]'")
+        from onnx import ModelProto
+
+        from fog_learning.serving.export.declarations import write_classes, write_input
+
+        try:
+            proto = ModelProto.FromString(source if isinstance(source, bytes) else source.read_bytes())
+        except Exception:  # the error's type depends on the build of protobuf
+            proto = ModelProto()
+        if not proto.graph.output:
+            raise ConfigError(f"{file} is not an ONNX model, or it is not complete")
+        write_input(proto, self.image, self.sound)
+        if self.classes is not None:
+            write_classes(proto, _checked_classes(self.classes, proto))
+        return bytes(proto.SerializeToString(deterministic=True))
+
+    def confirmed(self, client: Client, pushed: Pushed) -> Pushed:
+        """Add a note if the coordinator has not understood the image or sound."""
+        if self.image is None and self.sound is None:
+            return pushed
+        if any(export.signature.declared for export in client.ask(ReadModel(pushed.model)).version.exports.values()):
+            return pushed
+        note = f"{pushed.model} takes no files, because an older coordinator has checked it; upgrade that, remove the version and push it again"
+        return replace(pushed, notes=(*(pushed.notes or ()), note))
+
+
+def _checked_classes(classes: Any, proto: Any) -> list[str] | dict[str, list[str]]:
+    """Refuse what the file shows to be wrong. The coordinator would accept the model without its classes."""
+    from fog_learning.serving.export.class_output import class_output
+    from fog_learning.serving.export.declarations import tensor_spec
+    from fog_learning.serving.inference.declared import plain
+
+    outputs, given = [tensor_spec(info) for info in proto.graph.output], plain(classes)
+    try:
+        scores, names = class_output(given, outputs, settled=not isinstance(given, dict))
+    except ValueError as error:
+        raise ConfigError(f"classes: {error}") from None
+    if not isinstance(names, list) or not names or "" in names or len(set(map(str, names))) < len(names):
+        raise ConfigError("classes: expected a list of different names")
+    if len(outputs) > 1 and not isinstance(given, dict):  # the coordinator finds the scores of a label, and notes any doubt
+        return [*map(str, names)]
+    if len(scores.shape) > 1 and scores.shape[-1] not in (-1, len(names)):
+        raise ConfigError(f"classes: there are {len(names)} names, but output {scores.name!r} has shape {list(scores.shape)}")
+    return {scores.name: [*map(str, names)]}

@@ -1,0 +1,57 @@
+"""The values of one output as a few lines that a person can read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import isfinite, prod
+from typing import Any, Final
+
+from fog_common.wire.text import printable
+
+MAX_COLUMNS: Final = 10
+MAX_LINES: Final = 10
+"""Of a vector or a matrix that is printed. Others are summarised."""
+
+
+def shape_of(values: Any) -> list[int]:
+    """values: a value, or nested lists of them."""
+    if not isinstance(values, list):
+        return []
+    return [len(values), *(shape_of(values[0]) if values else ())]
+
+
+def value_lines(values: Any) -> list[str]:
+    """A vector on one line, a matrix with a line for each of its first rows, and of anything wider the first values and the range."""
+    shape = shape_of(values)
+    if not prod(shape):
+        return ["none"]
+    if len(shape) <= 2 and prod(shape[-1:]) <= MAX_COLUMNS:
+        rows = values if len(shape) == 2 else [[*_flat(values)]]
+        more = [f"… and {len(rows) - MAX_LINES} more"] if len(rows) > MAX_LINES else []
+        return [", ".join(map(_text, row)) for row in rows[:MAX_LINES]] + more
+    flat = [*_flat(values)]
+    if len(flat) <= MAX_COLUMNS:
+        return [", ".join(map(_text, flat))]
+    numbers = [value for value in flat if not isinstance(value, str) and isfinite(value)]
+    extremes = f" (min {_text(min(numbers))}, max {_text(max(numbers))})" if numbers else ""
+    return [f"{', '.join(map(_text, flat[:4]))}, …{extremes}"]
+
+
+def is_shortened(lines: list[str]) -> bool:
+    return "…" in lines[-1]
+
+
+def _flat(values: Any) -> Iterator[Any]:
+    if not isinstance(values, list):
+        yield values
+    elif values and isinstance(values[0], list):
+        for inner in values:
+            yield from _flat(inner)
+    else:
+        yield from values
+
+
+def _text(value: Any) -> str:
+    if isinstance(value, float):
+        return f"{value:.5g}"
+    return printable(value, 60) if isinstance(value, str) else str(value).lower()

@@ -1,0 +1,65 @@
+"""Let the loaded module of a Learner take the files that the Learner declares, as the served model does. Imports torch."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+
+from fog_common.errors import ConfigError
+from fog_common.wire.media import DeclaredImage
+from fog_common.wire.serving import Datatype, Signature, TensorSpec
+from fog_learning.serving.inference.declared import declared_input, plain
+from fog_learning.serving.inference.media import file_rows
+from fog_learning.training.learner import Learner
+
+_DATATYPES: Final[dict[Any, Datatype]] = {
+    torch.uint8: "UINT8",
+    torch.int16: "INT16",
+    torch.int32: "INT32",
+    torch.int64: "INT64",
+    torch.float16: "FP16",
+    torch.float64: "FP64",
+}
+_USUAL_SHAPES: Final = {"image": (-1, -1, -1, -1), "sound": (-1, -1)}
+
+
+def take_files(module: torch.nn.Module, learner: Learner) -> None:
+    """Let the module be called with a list of paths or contents of files, if the Learner declares an `image` or a `sound`."""
+    for kind in _USUAL_SHAPES:
+        if (keys := getattr(learner, kind, None)) is not None:
+            module.register_forward_pre_hook(_FileReader(kind, keys, _input_spec(learner, kind)))
+
+
+def _input_spec(learner: Learner, kind: str) -> TensorSpec:
+    """As the example shows it. That may need data which is not on this machine; the declaration must then give the size."""
+    with suppress(Exception):
+        example = learner.example_input()
+        (only,) = example.values() if isinstance(example, Mapping) else example if isinstance(example, tuple | list) else [example]
+        tensor = torch.as_tensor(only)
+        return TensorSpec("input", _DATATYPES.get(tensor.dtype, "FP32"), (-1, *tensor.shape[1:]))
+    return TensorSpec("input", "FP32", _USUAL_SHAPES[kind])
+
+
+class _FileReader:
+    """A forward pre-hook. It checks the declaration only when it gets files, so that a wrong one does not keep a result from loading."""
+
+    def __init__(self, kind: str, keys: Any, spec: TensorSpec) -> None:
+        self._kind, self._keys, self._spec = kind, keys, spec
+
+    def __call__(self, module: torch.nn.Module, inputs: tuple[Any, ...]) -> tuple[torch.Tensor] | None:
+        files = inputs[0] if len(inputs) == 1 and isinstance(inputs[0], list | tuple) else inputs
+        if not files or not all(isinstance(each, str | bytes | os.PathLike) for each in files):
+            return None
+        try:
+            declared, spec = declared_input(self._kind, plain(self._keys), (self._spec,))
+            field: dict[str, Any] = {"declared_image" if isinstance(declared, DeclaredImage) else "sound": declared}
+            sources = [each if isinstance(each, bytes) else Path(each).expanduser() for each in files]
+            rows = torch.from_numpy(file_rows(sources, Signature((spec,), (), **field)))
+        except ConfigError as error:
+            raise ValueError(str(error)) from None  # as the loaded models of other jobs do
+        return (rows.to(next(module.parameters(), rows).device),)
