@@ -13,6 +13,7 @@ import msgspec
 import numpy as np
 import onnx
 import pytest
+import torch
 from msgspec import UNSET
 from msgspec.structs import replace
 from PIL import Image
@@ -28,12 +29,15 @@ from fog_learning.serving.export.files import checked_file
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.messages import InferTensor, packed_bytes
+from fog_learning.serving.results.file_inputs import take_files
 from fogctl.local_model import LocalModel
 from fogctl.served_answers import served_answers
 from fogctl.show.answers import answer_lines
 from foglearn.declaration import Declaration
 from foglearn.prediction import input_arrays, predict
 from support.entry import HandWorker
+from support.operated import Operated
+from support.terminal import Terminal
 from support.wav import tone, wav
 
 MEAN, STD = [0.485, 0.456, 0.406], [0.229, 0.224, 0.225]
@@ -152,6 +156,19 @@ def test_a_wrong_declaration_names_its_key(row, declared, error):
         pushed(echo(row, **declared))
 
 
+def test_the_flags_of_push_declare_the_image_and_the_classes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.chdir(tmp_path)
+    onnx.save(graph("(float[N,3,H,W] x) => (float[N,3] y)", "z = GlobalAveragePool(x) y = Flatten(z)"), "m.onnx")
+    Image.new("RGB", (30, 20), "lime").save("a.jpg")
+    flags = "--image scale=0,1 --image size=8 --image resize=10 --image mean=[0.5,0.4,0.3] --classes red,green,blue"
+    terminal = Terminal(monkeypatch, 200, Operated(1))
+    terminal.type(f"model push m.onnx {flags}", "model show m", "model pull m --onnx", "predict m.v1.onnx a.jpg", pace_s=1.0)
+    pushing, showing, _, predicting = (screen[1] for screen in terminal.screens)
+    assert "takes no files" not in pushing
+    assert "8 x 8 from 10 x 10, crop, bilinear; pixels from 0 to 1; mean 0.5, 0.4, 0.3" in showing
+    assert "a.jpg  green" in predicting
+
+
 def test_a_scale_under_the_key_that_older_releases_read_is_refused():
     with pytest.raises(ConfigError, match=r"rename the key to `foglearn\.image`"):
         pushed(graph("(float[N,3,4,4] x) => (float[N,3,4,4] y)", "y = Identity(x)", image={"size": [4, 4], "scale": [0, 1]}))
@@ -171,6 +188,15 @@ def test_only_an_example_of_another_scale_contradicts_the_declaration(declared):
     for example in (example for name, (_, example) in SCALES.items() if name != declared):
         with pytest.raises(ConfigError, match=r"image\.scale: the declaration gives"):
             declare(echo("3,16,16"), image=PLAIN | keys, example=example)
+
+
+def test_the_loaded_module_of_a_learner_takes_files_and_tensors():
+    module = torch.nn.Identity()
+    take_files(module, SimpleNamespace(image=PLAIN, example_input=lambda: torch.zeros(2, 3, 16, 16)))
+    assert np.array_equal(module([photo()]), REAL)
+    assert np.array_equal(module(torch.from_numpy(NOISE)), NOISE)
+    with pytest.raises(ValueError, match="image 2 is truncated"):
+        module([photo(), photo()[:-100]])
 
 
 def test_a_tensor_reaches_the_model_unchanged_unless_it_holds_unscaled_pixels():
