@@ -265,7 +265,8 @@ class Fleet:
             model: NAME for the version that is served, or NAME:N or NAME:TAG.
             rows: Raw, unscaled samples along the first axis: an array, a tensor or nested lists. A model of a table also takes a DataFrame or
                 a dict of its columns by name, with words, booleans, times, and None for a missing value. A model with several inputs takes a
-                dict of them by name. One that was trained on image files takes a list of their paths or contents, and a text model a list of texts.
+                dict of them by name. One that was trained on image files, or declares an image or a sound, takes a list of the files' paths or
+                contents, and a text model a list of texts.
             node: Ask only this node; by default any, and the next if it fails.
             timeout: Seconds for each request including retries. A request has at most 256 samples.
 

@@ -35,6 +35,7 @@ def test_the_tutorials_lead_from_a_first_job_to_own_code_that_answers(reader: Re
     assert "compression.up" in reader.output("fogctl job compare")
     assert "macro_f1" in reader.output("fogctl submit examples/photos/job.yaml")
     assert_a_seven(reader.output("curl"))
+    assert "triangle" in reader.output("fogctl infer photos")
     assert "digits:2 answers on 4 nodes" in reader.output("fogctl rollout digits:2")
     assert "digits:1 answers on 4 nodes" in reader.output("fogctl rollout digits --rollback")
 
