@@ -111,6 +111,7 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
         shared = card.inputs.shared if card.inputs is not None else UNSET
         yield "holds", "" if shared is UNSET else f"the {shared.values} values that the nodes shared"
         yield "frozen base", f"{card.base_digest[:16]}, not in the file" if card.base_digest else ""
+        yield "trained with", _some([f"{name} {version.replace(', ', ' or ')}" for name, version in card.versions.items()])
         return
     yield "model", "" if "module" in card.model else model_name(card.model)
     named = card.inputs.classes if card.inputs is not None else ()
