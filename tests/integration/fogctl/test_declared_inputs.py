@@ -190,11 +190,13 @@ def test_only_an_example_of_another_scale_contradicts_the_declaration(declared):
             declare(echo("3,16,16"), image=PLAIN | keys, example=example)
 
 
+@pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")
 def test_the_loaded_module_of_a_learner_takes_files_and_tensors():
     module = torch.nn.Identity()
     take_files(module, SimpleNamespace(image=PLAIN, example_input=lambda: torch.zeros(2, 3, 16, 16)))
     assert np.array_equal(module([photo()]), REAL)
     assert np.array_equal(module(torch.from_numpy(NOISE)), NOISE)
+    assert np.array_equal(torch.jit.script(module)(torch.from_numpy(NOISE)), NOISE)
     with pytest.raises(ValueError, match="image 2 is truncated"):
         module([photo(), photo()[:-100]])
 

@@ -32,7 +32,15 @@ def take_files(module: torch.nn.Module, learner: Learner) -> None:
     """Let the module be called with a list of paths or contents of files, if the Learner declares an `image` or a `sound`."""
     for kind in _USUAL_SHAPES:
         if (keys := getattr(learner, kind, None)) is not None:
-            module.register_forward_pre_hook(_FileReader(kind, keys, _input_spec(learner, kind)))
+            module._foglearn_files = _FileReader(kind, keys, _input_spec(learner, kind))
+            module.register_forward_pre_hook(_read_files)
+
+
+def _read_files(module, inputs: tuple[torch.Tensor]) -> tuple[torch.Tensor]:  # type: ignore[no-untyped-def]
+    """The forward pre-hook. torch.jit.script compiles hooks, and takes only a function of this form."""
+    if not torch.jit.is_scripting():
+        inputs = module._foglearn_files.read(module, inputs)
+    return inputs
 
 
 def _input_spec(learner: Learner, kind: str) -> TensorSpec:
@@ -46,15 +54,15 @@ def _input_spec(learner: Learner, kind: str) -> TensorSpec:
 
 
 class _FileReader:
-    """A forward pre-hook. It checks the declaration only when it gets files, so that a wrong one does not keep a result from loading."""
+    """It checks the declaration only when it gets files, so that a wrong one does not keep a result from loading."""
 
     def __init__(self, kind: str, keys: Any, spec: TensorSpec) -> None:
         self._kind, self._keys, self._spec = kind, keys, spec
 
-    def __call__(self, module: torch.nn.Module, inputs: tuple[Any, ...]) -> tuple[torch.Tensor] | None:
+    def read(self, module: torch.nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
         files = inputs[0] if len(inputs) == 1 and isinstance(inputs[0], list | tuple) else inputs
         if not files or not all(isinstance(each, str | bytes | os.PathLike) for each in files):
-            return None
+            return inputs
         try:
             declared, spec = declared_input(self._kind, plain(self._keys), (self._spec,))
             field: dict[str, Any] = {"declared_image" if isinstance(declared, DeclaredImage) else "sound": declared}
