@@ -16,6 +16,8 @@ DEMO_READY := $(or $(wildcard $(READY)),$(VENV)/.demo-ready)
 PYTHON ?= $(shell for p in python3.11 python3.12 python3.13 python3; do \
 	"$$p" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1 && { echo "$$p"; break; }; done)
 PIP_ARGS ?=
+# for `make test-python310`; without one, micromamba fetches it
+PYTHON310 ?= $(shell python3.10 -c 'import ensurepip' >/dev/null 2>&1 && echo python3.10)
 LIVE := tests/contract tests/broker tests/e2e
 TESTS ?= tests/unit tests/integration tests/compat $(LIVE)
 CORES := $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
@@ -41,13 +43,13 @@ NO_SKIPS := $(if $(CI),-p support.no_skips)
 # the steps of `make chaos`
 CHAOS := chaos-simulated chaos-split chaos-live chaos-team chaos-serving chaos-restart test-slow test-slow-live
 # what `make release-check` runs, the short ones first
-TIERS ?= demo test test-claims test-ui test-tutorials test-flower test-openvino test-models test-floors test-newest \
-	test-cluster test-packages arm attacks $(CHAOS)
+TIERS ?= demo test test-claims test-ui test-tutorials test-flower test-python310 test-openvino test-models test-floors test-newest \
+	test-python310-torch test-cluster test-packages arm attacks $(CHAOS)
 
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-claims test-ui test-cluster bench-cluster test-tutorials test-flower test-openvino test-models test-floors test-newest digests screens bench bench-loop bench-scale bench-peers bench-links chaos $(CHAOS) attacks packages test-packages arm release-check clean
+.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-claims test-ui test-cluster bench-cluster test-tutorials test-flower test-python310 test-python310-torch test-openvino test-models test-floors test-newest digests screens bench bench-loop bench-scale bench-peers bench-links chaos $(CHAOS) attacks packages test-packages arm release-check clean
 
 help:
 	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
@@ -60,6 +62,8 @@ help:
 	@echo "make test-cluster  install RabbitMQ, PostgreSQL and SeaweedFS into build/cluster with micromamba, and test a fleet with a standby on them"
 	@echo "make test-tutorials  type the commands of the tutorials against the demo's fleet"
 	@echo "make test-flower  install Flower into build/flower, and run its clients as Learners"
+	@echo "make test-python310  run Learners and Strategies on Python 3.10 with numpy 1.26, in build/python310 (PYTHON310=PATH, or micromamba)"
+	@echo "make test-python310-torch  the same with torch 2.8 for the CPU: TorchLearner, DP-SGD, export and Flower (micromamba, 400 MB)"
 	@echo "make test-openvino  install ONNX Runtime's OpenVINO build into build/openvino, and serve through it"
 	@echo "make test-models  the tests that download pretrained models (DINOv2, ResNet-50 and DistilBERT, 460 MB)"
 	@echo "make test-floors  install the oldest versions that pyproject.toml allows into build/floors; train, serve and export with them"
@@ -149,6 +153,31 @@ build/flower/.ready: tests/flower/requirements.txt
 
 test-flower: $(READY) build/flower/.ready
 	FOGLEARN_PYTHON=$(CURDIR)/build/flower/bin/python $(BIN)/python -m pytest --tier chaos tests/flower $(ARGS)
+
+# NVIDIA's torch for JetPack 6 needs Python 3.10, so a Learner's process must run on it
+CONDA_CREATE := micromamba create --quiet --yes --override-channels --channel conda-forge --prefix
+ON_PYTHON310 := tests/python310/test_python310.py $(addprefix tests/integration/learning/training/backends/,test_learner_backend.py test_breakpoints.py)
+
+build/python310/.ready: tests/python310/requirements.txt
+	@test -n "$(PYTHON310)" || command -v micromamba >/dev/null || { echo "this target needs Python 3.10: say PYTHON310=/path/to/python3.10, or put micromamba on the PATH" >&2; exit 2; }
+	rm -rf $(@D)
+	$(if $(PYTHON310),"$(PYTHON310)" -m venv $(@D),$(CONDA_CREATE) $(CURDIR)/$(@D) python=3.10 pip)
+	$(@D)/bin/python -m pip install --quiet $(PIP_ARGS) -r $<
+	@touch $@
+
+test-python310: $(READY) build/python310/.ready
+	FOGLEARN_PYTHON=$(CURDIR)/build/python310/bin/python $(BIN)/python -m pytest --tier chaos $(ON_PYTHON310) $(ARGS)
+
+build/python310-torch/.ready: $(wildcard tests/python310/*.txt)
+	@command -v micromamba >/dev/null || { echo "this target installs Python 3.10 and torch from conda-forge, and needs micromamba on the PATH" >&2; exit 2; }
+	rm -rf $(@D)
+	$(CONDA_CREATE) $(CURDIR)/$(@D) --file tests/python310/torch-conda.txt
+	$(@D)/bin/python -m pip install --quiet $(PIP_ARGS) -r tests/python310/torch-pip.txt
+	@touch $@
+
+test-python310-torch: $(READY) build/python310-torch/.ready
+	FOGLEARN_PYTHON=$(CURDIR)/build/python310-torch/bin/python $(BIN)/python -m pytest --tier chaos tests/python310 \
+		$(addprefix tests/integration/learning/,training/backends/test_private_code.py serving/export/test_learners.py) $(ARGS)
 
 # this build replaces the module onnxruntime, so it gets a folder of its own, which comes first on the path
 build/openvino/.ready: tests/openvino/requirements.txt | $(READY)

@@ -9,7 +9,7 @@ import re
 from typing import Final
 
 HIDDEN: Final = "***"
-_AFTER_USER: Final = re.compile(r"(?:[\w+.-]+://)?+(?!/)[^:]*:(.+)@", re.DOTALL)
+_AFTER_USER: Final = re.compile(r"(?:[\w+.-]+://|(?![\w+.-]+://))(?!/)[^:]*:(.+)@", re.DOTALL)
 _TOKEN_AS_USER: Final = re.compile(r"https?://([^:/]+)@", re.IGNORECASE)
 _PARAMETER: Final = re.compile(
     r"(?:pass|pwd|secret|token|key|sig|auth|credential|odbc_connect)[\w-]{0,40}=(.+?)(?=&[\w.-]+=|\Z)", re.IGNORECASE | re.DOTALL

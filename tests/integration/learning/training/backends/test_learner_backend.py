@@ -84,7 +84,7 @@ def test_a_long_trial_is_interrupted_and_leaves_no_trace(tmp_path, monkeypatch):
     def train(self, weights, round):
         while round.trial:
             try:
-                self.spoilt = True
+                self.spoilt = bool(round)  # Python 3.10 sees no signal in this loop without a call
             except Exception:
                 pass
         return weights, {"spoilt": self.spoilt}
