@@ -105,10 +105,8 @@ def _versions(job: Job, registry: Registry) -> dict[str, str]:
             continue
         examples = worker.examples if (worker := node.workers.get(job.id)) is not None else None
         libraries = examples.libraries if examples is not None and examples.libraries is not UNSET else {}
-        counts["foglearn"][node.profile.version] += 1
-        for library, version in libraries.items():
-            if library != "foglearn":
-                counts[library][version] += 1
+        for library, version in {"foglearn": node.profile.version, **libraries}.items():
+            counts[library][version] += 1
     common_first = sorted(counts, key=lambda library: -counts[library].total())  # so one node cannot crowd out the libraries of the others
     return {library: _listed_versions(counts[library]) for library in common_first[: 1 + MAX_LIBRARIES]}
 

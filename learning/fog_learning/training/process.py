@@ -23,6 +23,7 @@ from typing import Any, Final, Literal
 from fog_common.disclosure import Problem, public
 from fog_common.errors import OpError, Refused
 from fog_common.program import child as children
+from fog_common.program.version import version
 from fog_common.wire.inputs import valid_libraries
 from fog_common.wire.text import printable
 from fog_learning.job.learner import LearnerSection
@@ -126,7 +127,7 @@ class CodeProcess:
         self.warnings: list[Problem] = []
         """Of the newest request."""
         self.libraries: dict[str, str] = {}
-        """The versions of Python and of the libraries that the process has imported so far."""
+        """The versions of foglearn, Python and of the libraries that the process has imported so far."""
         self.secret_seeds = False
         """The code adds privacy noise of its own, so its random numbers do not follow from the job's seed."""
 
@@ -153,8 +154,8 @@ class CodeProcess:
         children.add_cpu(answer["cpu_s"] - child.cpu_s)
         child.cpu_s, self.peak_bytes = answer["cpu_s"], max(self.peak_bytes, answer["peak_bytes"])
         self._folder, self.warnings = answer["folder"], [Problem(*forms) for forms in answer["warnings"]]
-        if "libraries" in answer and answer["libraries"].keys() - self.libraries.keys():
-            self.libraries = valid_libraries(answer["libraries"] | self.libraries)
+        if answer["libraries"].keys() - self.libraries.keys():
+            self.libraries = valid_libraries({"foglearn": version(), **answer["libraries"], **self.libraries})
         if "error" in answer:
             raise OpError(Problem(*answer["error"]))
         if not self.secret_seeds and (answer["secret_seeds"] or "seed_was_public" in answer):

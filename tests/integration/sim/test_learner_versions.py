@@ -11,6 +11,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_agent.worker import hosting
+from fog_common.program.version import version
 from fog_common.wire.api.verbs import FetchResult
 from fog_common.wire.inputs import MAX_LIBRARIES, ExampleSet, valid_libraries
 from fog_learning.core.job_reader import job_from
@@ -53,13 +54,13 @@ def test_the_versions_are_those_that_the_learners_process_has_imported(tmp_path,
     versions = world.coordinator.ask(FetchResult(job.name, "")).model.versions
     expected = {"python": platform.python_version(), "numpy": np.__version__, "plainname": "2.5.0a0+872d972e41.nv24.8", "other-package": "1.2"}
     assert {name: versions.get(name) for name in expected} == expected
-    assert "foglearn" in versions and not versions.keys() & {"torch", "onnxruntime", "unused", "helper"}
+    assert versions["foglearn"] == version() and not versions.keys() & {"torch", "onnxruntime", "unused", "helper"}
 
 
 def test_nodes_that_differ_are_all_listed_and_the_server_is_not(monkeypatch):
     reported = {
         "cloud-1": {"python": "3.13.0", "pandas": "3.0"},
-        "node-1": {**{f"filler{number}": "1" for number in range(MAX_LIBRARIES - 2)}, "python": "3.10.12", "foglearn": "9"},
+        "node-1": {**{f"filler{number}": "1" for number in range(MAX_LIBRARIES - 1)}, "python": "3.10.12"},
         "node-2": {"python": "3.11.2", "torch": "2.8.0", "scipy": "1.15", "sympy": "1.14"},
         "node-3": {"python": "3.11.2", "torch": "2.8.0", "scipy": "1.15", "sympy": "1.14"},
         "node-4": UNSET,  # of an earlier release
@@ -71,7 +72,7 @@ def test_nodes_that_differ_are_all_listed_and_the_server_is_not(monkeypatch):
     assert world.run(name, 3600.0)["state"] == "finished"
     versions = world.coordinator.ask(FetchResult(name, "")).model.versions
     assert (versions["python"], versions["torch"], versions["sympy"]) == ("3.11.2, 3.10.12", "2.8.0", "1.14")
-    assert "pandas" not in versions and "9" not in versions["foglearn"].split(", ")
+    assert "pandas" not in versions
     assert len(versions) == 1 + MAX_LIBRARIES
 
 
