@@ -11,7 +11,7 @@ import foglearn
 class Linear(foglearn.Learner):
     def __init__(self, context, data=None, features=64, classes=10, epochs=2):
         super().__init__(context)
-        self.features, self.classes, self.epochs = features, np.arange(classes), epochs
+        self.n_features, self.classes, self.epochs = features, np.arange(classes), epochs
         if data:
             with np.load(context.data(data) / "rows.npz") as file:
                 x, y = file["x"], file["y"]
@@ -26,7 +26,7 @@ class Linear(foglearn.Learner):
 
     def initial_weights(self):
         rows = 1 if len(self.classes) == 2 else len(self.classes)
-        return {"coef": np.zeros((rows, self.features), np.float32), "intercept": np.zeros(rows, np.float32)}
+        return {"coef": np.zeros((rows, self.n_features), np.float32), "intercept": np.zeros(rows, np.float32)}
 
     def module(self, weights):  # also what is exported and served
         model = SGDClassifier(loss="log_loss", learning_rate="constant", eta0=0.05)

@@ -82,8 +82,10 @@ def _rows(example: Any, float_kinds: str) -> np.ndarray[Any, Any]:
 def _varied(rows: np.ndarray[Any, Any], made_up: bool) -> np.ndarray[Any, Any]:
     """Random numbers in place of private ones, and of an example such as np.zeros, which would hide most faults of an export."""
     if rows.dtype.kind == "f" and (made_up or np.unique(rows).size == 1):
-        return np.random.default_rng(0).random(rows.shape, np.float32)
-    return np.ones_like(rows) if made_up and rows.dtype.kind == "i" else rows
+        rows = np.random.default_rng(0).random(rows.shape, np.float32)
+    elif made_up and rows.dtype.kind == "i":
+        rows = np.ones_like(rows)
+    return rows
 
 
 def _expected(estimator: Any, last: Any, rows: Any) -> Arrays:
