@@ -55,6 +55,8 @@ class _Flat(nn.Module):  # type: ignore[misc]
 
 def trace(learner: str, module: nn.Module, example: Any, opset: int, sizes: Sequence[int], made_up: bool) -> Converted:
     """Export the module of the Learner with this name. Other arguments and errors as of `writing.write`."""
+    if isinstance(module, torch.jit.ScriptModule):
+        raise ConfigError(public(f"torch cannot export TorchScript; give {learner} the module without torch.jit.script or torch.jit.trace"))
     inputs, call = _inputs(learner, module, example)
     if made_up:
         inputs = {key: _random(each) if each.is_floating_point() else torch.ones_like(each) for key, each in inputs.items()}

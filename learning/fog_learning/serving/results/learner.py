@@ -69,7 +69,12 @@ def load_learner(
         if not facts["has_module"]:
             return arrays
         check_base(str(path), card, facts["base"])
-        return arrays if (module := whole_model(learner, arrays)) is None else module
+        module = whole_model(learner, arrays)
+        if hasattr(module, "register_forward_pre_hook"):  # it is one of torch
+            from fog_learning.serving.results.file_inputs import take_files
+
+            take_files(module, learner)
+        return arrays if module is None else module
 
 
 @contextmanager

@@ -173,6 +173,28 @@ def test_an_example_of_zeros_does_not_hide_a_wrong_export():
         export(Net(forward), torch.zeros(2, 9))
 
 
+@slow
+def test_a_score_on_the_threshold_may_fall_on_either_side():
+    def forward(layers: Any, x: Any) -> Any:
+        return [row[row >= 0.5] if torch.compiler.is_exporting() else row[row > 0.5] for row in x]
+
+    assert answers(export(Net(forward), torch.tensor([[0.5, 0.9, 0.1]])), input=[[0.7, 0.2, 0.1]])["output"].shape == (1, 1)
+    with pytest.raises(ConfigError, match="in its shape"):
+        export(Net(lambda layers, x: forward(layers, x + 0.3 * torch.compiler.is_exporting())), torch.tensor([[0.4, 0.9, 0.1]]))
+
+
+def test_a_private_dry_run_gives_the_module_no_value_of_its_example():
+    seen = []
+
+    def forward(layers: Any, x: Any) -> Any:
+        seen.append(x)
+        raise ValueError(f"cannot take {x}")
+
+    with pytest.raises(ConfigError) as raised:
+        exported_files(partial(write, Given(Net(forward), torch.arange(6.0).reshape(2, 3) + 7), {}, initial=True, made_up=True))
+    assert seen and all(x.max() < 1 for x in seen) and "tensor(" not in problem_of(raised.value).public
+
+
 # -- inputs --------------------------------------------------------------------------------
 
 
@@ -276,6 +298,7 @@ REFUSED_BY_THE_EXPORTER = {
     "branch": (Net(lambda _, x: x if x.sum().item() > 0 else -x), ROWS, r"depends on data \(test_learner_modules.py:\d+.*torch.where"),
     "packed": (LastStep(packed=True), (STEPS, torch.tensor([5, 2, 3, 1])), "no packed sequences"),
     "float64-convolution": (nn.Conv1d(5, 2, 2).double(), STEPS.double(), r"convert module and example with .float\(\)"),
+    "steps-first": (Net(lambda f, x: f[0](x)[0][-1], nn.LSTM(3, 4)), STEPS, "batch_first=True"),
     "rows-in-a-loop": (Net(lambda _, x: torch.stack([row - x[0] for row in x])), ROWS, "torch cannot export"),
 }
 
