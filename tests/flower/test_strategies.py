@@ -257,6 +257,13 @@ def test_the_example_gets_no_warning():
     assert preflight(load_job(HERE.parents[1] / "examples" / "flower" / "job.yaml")) == ([], [])
 
 
+def test_declarations_need_a_module_of_the_project():
+    (problem,), _ = preflight(job_of(started("new.FedAvg()"), arguments={"classes": ["a", "b"]}))
+    assert "learner.arguments.classes: it describes the served model" in problem
+    (problem,), _ = preflight(job_of(started("new.FedAvg()"), arguments={"module": "os:getcwd", "example_input": [1, 4]}))
+    assert "learner.arguments.module" in problem and "a module in the project folder" in problem
+
+
 def test_a_flower_below_the_floor_is_named(tmp_path):
     (tmp_path / "flwr.py").write_text("__version__ = '1.20.0'\n")
     (tmp_path / "client.py").write_text("from flwr.app import Message\n")
