@@ -61,6 +61,7 @@ nav:
           - how-to/anomalies.md
           - how-to/data-stats.md
           - how-to/learners.md
+          - how-to/export-a-learner.md
           - how-to/own-metrics.md
           - how-to/flower.md
           - how-to/compress.md

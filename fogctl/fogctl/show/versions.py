@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import Final
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
 
 from msgspec import UNSET
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelDetails, ModelRow, ModelVersion
+from fog_common.wire.projects import pinned_project
 from fog_common.wire.serving import Export, Signature, TensorSpec
 from fog_common.wire.text import printable
 from fog_learning.data.served_columns import column_order, some_names
@@ -46,6 +48,7 @@ def version_lines(details: ModelDetails) -> Iterator[str]:
         yield ""
         yield from listing(("export", "size", "blocks", "lost against float32"), exports, ("blocks",), "  ")
     yield from (f"  {name}: {_exits(version.ref, each)}" for name, each in version.exports.items() if each.exits)
+    yield from (f"  {name}: exported with {_mended(section)}" for name, section in (version.exported_with or {}).items())
     yield from (f"  {precision}: the coordinator is preparing it" for precision in details.pending)
     yield from (f"  {precision} failed: {why}" for precision, why in version.failed.items() if precision not in details.pending)
     yield from (f"  problem: file {digest[:12]} is missing or damaged at the coordinator; restore it from a backup" for digest in details.missing)
@@ -122,6 +125,13 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
     if card.version1 and scale == "shared":
         scale = "never stored" + (f"; assumed from the usual files of {card.version1.name}" if card.inputs is not None else "")
     yield "scaling", scale + (f", known for {_some(list(card.scales))}" if card.scales else "")
+
+
+def _mended(section: Mapping[str, Any]) -> str:
+    """The Learner of an export, with its project's digest and its arguments."""
+    code = project.title if (project := pinned_project(section)) else section.get("import") or section.get("flower")
+    arguments = f", arguments {json.dumps(section['arguments'])}" if section.get("arguments") else ""
+    return printable(f"{code}{arguments}", 500)
 
 
 def _tensors(specs: Sequence[TensorSpec]) -> str:
