@@ -1,11 +1,14 @@
-"""What the converter of each library returns. Runs in the Learner's process."""
+"""What the converter of each library returns, and how it reports a missing package. Runs in the Learner's process."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from fog_learning.training.learner import Arrays
+
+NOT_INSTALLED: Final = "the Learner's environment lacks"
+"""Begins an error that is no fault of the Learner's code."""
 
 
 @dataclass

@@ -13,13 +13,18 @@ from contextlib import closing
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Final
 
 from fog_common.disclosure import Problem, framed, problem_of, public
 from fog_common.errors import FogError
 from fog_common.program.tether import die_with_parent
-from fog_learning.serving.export.writing import NO_MODULE, NOT_INSTALLED
+from fog_learning.serving.export.converted import NOT_INSTALLED
+from fog_learning.serving.export.writing import NO_MODULE
 from fog_learning.training.export_trial import NOT_TRIED, SETUP_FILE, WARNINGS_FILE
 from fog_learning.training.process import LearnerProcess
+
+BATCH_SIZES: Final = (1, 3)
+"""The large batch of a real export would take much of the time and memory."""
 
 
 def dry_run(process: LearnerProcess, private: bool) -> list[Problem]:
@@ -29,7 +34,7 @@ def dry_run(process: LearnerProcess, private: bool) -> list[Problem]:
     from fog_learning.serving.export.learner import exported_files, written_by
 
     try:
-        files = exported_files(partial(written_by, process, {}, initial=True, made_up=private))
+        files = exported_files(partial(written_by, process, {}, initial=True, made_up=private), sizes=BATCH_SIZES)
     except FogError as error:
         problem = problem_of(error)
         if NO_MODULE in problem.public:

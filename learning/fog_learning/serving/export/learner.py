@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
@@ -90,11 +90,14 @@ def written_by(process: LearnerProcess, weights: dict[str, Array], **arguments: 
         raise OpError(Problem(*(form.removeprefix("write: ").replace("write raised", "the export raised", 1) for form in forms))) from None
 
 
-def exported_files(write: Write, precision: Precision = "float32") -> ExportFiles:
-    """Let a Learner write its module, and check and complete the file. Its notes name what is not served. Errors as of `learner_files`."""
+def exported_files(write: Write, precision: Precision = "float32", sizes: Sequence[int] = TRIAL_ROWS) -> ExportFiles:
+    """Let a Learner write its module, and check and complete the file. Its notes name what is not served.
+
+    sizes: of the batches on which it is compared. Errors as of `learner_files`.
+    """
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "model.onnx")
-        arrays, reported = write(file=str(file), opset=OPSET, sizes=TRIAL_ROWS)
+        arrays, reported = write(file=str(file), opset=OPSET, sizes=sizes)
         proto, facts = ModelProto.FromString(file.read_bytes()), msgspec.convert(reported, Facts)
     if facts.library == "torch":
         anonymous(proto)

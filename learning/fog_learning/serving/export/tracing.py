@@ -18,7 +18,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from fog_common.disclosure import Problem, public
 from fog_common.errors import ConfigError
 from fog_common.quiet import quiet_export
-from fog_learning.serving.export.converted import Converted
+from fog_learning.serving.export.converted import NOT_INSTALLED, Converted
 from fog_learning.serving.export.torch_outputs import Place, lists_of_rows, named_tensors, unserved
 from fog_learning.training.learner import Arrays, Learner
 from fog_learning.training.torch_example import Forward, batch_inputs
@@ -264,6 +264,8 @@ def _has_independent_rows(flat: _Flat, inputs: Inputs) -> bool:
 def _proto(flat: _Flat, inputs: Inputs, rows: int, title: str, opset: int, outputs: list[str]) -> Any:
     """The model for any number of rows, or with `rows` 1 for exactly one."""
     dim, tokens = torch.export.Dim, _sequences(inputs)
+    if not hasattr(dim, "DYNAMIC"):
+        raise ConfigError(public(f"{NOT_INSTALLED} torch 2.6 or newer; export with `fogctl model export --on node=NAME` where it is"))
     batch_axis = {0: dim.DYNAMIC} if rows > 1 else {}
     axes = tuple(batch_axis | ({1: dim.AUTO} if key in tokens else {}) for key in inputs)  # AUTO: free unless the module fixes it
     proto = exported(flat, _batch(inputs, rows), (axes,), title, opset, list(inputs), outputs)

@@ -13,12 +13,11 @@ import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
-from fog_learning.serving.export.converted import Converted
+from fog_learning.serving.export.converted import NOT_INSTALLED, Converted
 from fog_learning.training.child import as_arrays
 from fog_learning.training.learner import Arrays, Learner, whole_model
 
 NO_MODULE: Final = "the Learner has no method module(weights) that returns a model"
-NOT_INSTALLED: Final = "the Learner's environment lacks"
 REAL_ROWS: Final = "real rows"
 """The name of the array by which the scale of a declared image or sound is checked."""
 
