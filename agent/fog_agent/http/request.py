@@ -196,7 +196,7 @@ def parse_request(
 
 def media_tensor(content: bytes, signature: Signature) -> InferTensor:
     """The input of a request that is nothing but one file or one text. HttpError if the model takes no such thing."""
-    is_file = content.startswith(IMAGE_STARTS) or content[8:12] == b"WAVE"
+    is_file = content.startswith(IMAGE_STARTS) or (content.startswith(FILE_STARTS) and content[8:12] == b"WAVE")
     if not signature.takes_files and (is_file or not signature.text):
         takes = "text" if signature.text else f"numbers, since it was not trained on image files and declares none; {HOW_TO_DECLARE}"
         raise _bad(f"the request is a file, but the model takes {takes}")

@@ -18,7 +18,7 @@ from fog_common.wire.privacy import NO_RDP
 from fog_coordinator.api import status
 from fog_coordinator.api.models import check_owner
 from fog_coordinator.core import Core
-from fog_coordinator.lifecycle.pinning import inherited_inputs, pin, unpinned
+from fog_coordinator.lifecycle.pinning import inherited_base, inherited_inputs, pin, unpinned
 from fog_coordinator.models.lineage import inherited_account
 from fog_coordinator.models.projects import check_files
 from fog_coordinator.placement import planner
@@ -71,6 +71,7 @@ def submit(core: Core, now: float, user: str, id: str, question: SubmitJob) -> S
     )
     job.heed(file, method)
     job.inputs = inherited_inputs(file, core.models)
+    job.weights = inherited_base(file, core.models)
     job.inherited = inherited_account(job.spec, core.models)
     if file.privacy.dp:
         job.rdp = NO_RDP

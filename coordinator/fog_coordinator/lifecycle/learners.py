@@ -17,6 +17,7 @@ from fog_common.wire.inputs import MAX_LIBRARIES, Inputs, LearnerCosts, SharedWe
 from fog_common.wire.messages import WorkerState
 from fog_common.wire.text import listed
 from fog_common.wire.types import LARGEST
+from fog_coordinator.state.job_warnings import record_warnings
 from fog_coordinator.state.jobs import Job
 from fog_coordinator.state.registry import Registry
 from fog_learning.core.costs.demands import LIGHT_BYTES, TRAIN
@@ -30,6 +31,10 @@ COPIES: Final = 7
 SAME_ARRAYS: Final = "make initial_weights return the same names, shapes and dtypes on every node, whatever its data"
 SAME_BASE: Final = "give every node the same pretrained weights"
 MAX_VERSIONS_CHARS: Final = 128
+OTHER_BASE: Final = (
+    "the frozen base is not the one on which retrain.model was trained, so that version's weights may not fit it; "
+    "use the code, seed and pretrained weights of its own job"
+)
 _T = TypeVar("_T")
 
 
@@ -92,6 +97,9 @@ def agree_on_learner(job: Job, registry: Registry) -> None:
     job.versions = job.versions or _versions(job, registry)
     if job.inputs is None and (reports := _reports(job, registry)):
         usual = _usual(reports)
+        if job.weights not in ("", usual.base):  # so far that of `retrain.model`
+            for name in reports:
+                record_warnings(job, name, [OTHER_BASE])
         job.inputs, job.layout, job.weights = Inputs((), shared=usual.shared), usual.shared.layout, usual.base
     elif not job.layout and (workers := _workers(job, registry)):  # a job that the coordinator has taken over
         job.layout, job.weights = mode((worker.layout, worker.weights) for worker in workers.values())

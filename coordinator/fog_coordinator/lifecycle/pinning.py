@@ -64,6 +64,12 @@ def inherited_inputs(file: JobFile, models: ModelRegistry) -> Inputs | None:
     return None if card is None or card.inputs is None else replace(card.inputs, frozen=UNSET)
 
 
+def inherited_base(file: JobFile, models: ModelRegistry) -> str:
+    """Return the digest of the frozen base on which a Learner's parent was trained; '' if there is none."""
+    card = models.resolve(file.retrain.model).card if file.retrain and file.learner else None
+    return "" if card is None else card.base_digest or ""
+
+
 def _pin_base(model: dict[str, Any], models: ModelRegistry) -> dict[str, Any]:
     if is_pretrained(model) and (section := pretrained_of(model)) is not None:
         file = section.pinned.file

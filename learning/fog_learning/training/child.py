@@ -142,7 +142,7 @@ class Learners(Code):
         """Return, with `count`, the number of examples, and with `first` all that is the same on every node. The Learner must not have trained yet."""
         learner = self._learner(request)
         examples = self._examples(learner) if request["count"] else 0
-        if examples and (check_setup := getattr(learner, "check_setup", None)) and hasattr(learner, "uses_our_loop"):
+        if examples and hasattr(learner, "uses_our_loop") and (check_setup := getattr(learner, "_check_setup", None)):
             self._call("TorchLearner", partial(check_setup, private=request.get("per_row", False)))
         if not request["first"]:
             return {"examples": examples}, {}
@@ -377,6 +377,8 @@ def _report(error: BaseException, code: Code) -> Problem:
     wrong_arguments = isinstance(error, TypeError) and trace.stack[-1].name == build_learner.__name__
     about_code = wrong_arguments or (isinstance(error, SyntaxError) and is_own_file(error.filename or "", folder))
     problem = named_problem_of(error)
+    if isinstance(error, ValueError) and "num_samples=0" in str(error):
+        place += "; a DataLoader cannot shuffle an empty data set, so write shuffle=len(dataset) > 0, and the job trains without this node"
     return framed(f"{code.doing} raised ", _one_line(public(str(problem)) if about_code else problem), place)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from inspect import Parameter, signature
 from typing import Any
 
@@ -44,6 +44,21 @@ def unoptimised_parameters(model: nn.Module, stateful: Collection[Any]) -> list[
 
 def _parameters(optimiser: Any) -> Iterable[Any]:
     return (parameter for group in optimiser.param_groups for parameter in group["params"])
+
+
+def with_gradients(model: nn.Module, names: Collection[str]) -> list[str]:
+    """Return those of these parameters that have a gradient. Those of 16 bits are left out, because rounding can undo their steps."""
+    parameters = ((name, each) for name, each in model.named_parameters() if name in names and each.element_size() > 2)
+    return [name for name, each in parameters if each.grad is not None and not each.grad.is_sparse and bool(each.grad.any())]
+
+
+def check_extras(stateful: Mapping[str, Any], model: nn.Module) -> None:
+    """Warn of a trained module among the extras, in a Learner that keeps no state."""
+    optimised = {id(each) for optimiser in stateful.values() if hasattr(optimiser, "param_groups") for each in _parameters(optimiser)}
+    local = optimised - {*map(id, model.parameters())}
+    for name, module in stateful.items():
+        if isinstance(module, nn.Module) and not local.isdisjoint(map(id, module.parameters())):
+            warn(public(f"{name} is reset in every round, so it forgets what it has learned; pass keep_state=True"))
 
 
 def check_scheduler(scheduler: Any, model: nn.Module) -> None:

@@ -6,6 +6,7 @@ import contextlib
 import copy
 import hashlib
 import json
+import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
@@ -49,7 +50,7 @@ class TorchLearner(Learner):
         optimizer: An optimiser of the module's parameters.
         scheduler: Its learning rate scheduler, which your function steps.
         extras: Further objects with `state_dict` and `load_state_dict` by name, such as a gradient scaler. They are treated like the optimiser.
-            A module among them stays on the node, and the optimiser may train it.
+            A module among them stays on the node, and with `keep_state` the optimiser may train it.
         keep_state: Carry the state of optimiser, scheduler and extras from round to round, in the node's checkpoint. Otherwise each round
             begins with the state that they have now.
         statistics: Names or shell patterns of the buffers to share. None: the running statistics of normalisation layers.
@@ -157,7 +158,9 @@ class TorchLearner(Learner):
         return {name: array.copy() for name, array in self._initial.items()}
 
     def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
-        self.check_setup(private=self.__mechanism is not None)
+        self._check_setup(private=self.__mechanism is not None)
+        if not self._keep_state and round.total > 1:
+            torch_checks.check_extras(self._stateful, self.model)
         if self.uses_our_loop and self.scheduler is not None:
             torch_checks.check_schedule(self.scheduler, round.total, keep_state=self._keep_state)
         if not round.trial:
@@ -165,7 +168,10 @@ class TorchLearner(Learner):
         try:
             if self.__mechanism is None and (batches := self._count_batches(self.train_loader)) > TRIAL_BATCHES:
                 with contextlib.suppress(Exception):  # the code may need a whole pass, so only an error with the real loader counts
-                    return self._train_on(FirstBatches(self.train_loader, batches, self.num_examples()), weights, round)
+                    trained, metrics = self._train_on(FirstBatches(self.train_loader, batches, self.num_examples()), weights, round)
+                    if math.isfinite(metrics.get("loss", 0.0)):
+                        return trained, metrics
+                round.fraction = 1.0
             return self._train_on(self.train_loader, weights, round)
         finally:  # model and optimiser may be a module's globals, which the next instance takes for new
             self._write(self._initial)
@@ -188,9 +194,8 @@ class TorchLearner(Learner):
             spent_s = perf_counter() - began
             round.fraction = spent_s / (spent_s + loader.skipped_s)
         trained = self._read()
-        if still := [name for name in self.__unoptimised or () if name in trained and np.array_equal(trained[name], weights[name])]:
-            remedy = "add them to it, or freeze them with requires_grad_(False), which also saves their traffic"
-            warn(public(f"the optimiser lacks {torch_checks.some_of(still)}, so they are not trained; {remedy}"))
+        if self.uses_our_loop or not round.trial:  # the user's loop may step a second optimiser only every few batches
+            self._report_untrained(trained, weights)
         return trained, _detached({} if returned is None else returned if isinstance(returned, Mapping) else {"loss": returned})
 
     def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
@@ -228,8 +233,8 @@ class TorchLearner(Learner):
 
     # -- what the node calls ---------------------------------------------------------------
 
-    def check_setup(self, *, private: bool) -> None:
-        """Compare model, optimiser and loader before the first training, and raise ConfigError if they do not belong together. Internal.
+    def _check_setup(self, *, private: bool) -> None:
+        """Compare model, optimiser and loader before the first training, and raise ConfigError if they do not belong together.
 
         The constructor does not, because it also builds the model of a finished result. private: the job runs DP-SGD.
         """
@@ -306,6 +311,15 @@ class TorchLearner(Learner):
                     f"training changed the buffer {name}, which is not shared; list it in TorchLearner(statistics=[...]), "
                     "or register it with persistent=False if it is a cache"
                 )
+
+    def _report_untrained(self, trained: Arrays, start: Arrays) -> None:
+        suspects = self._trainable if self.optimizer is None else self.__unoptimised or ()
+        unchanged = [name for name in suspects if np.array_equal(trained[name], start[name])]
+        remedy = "add them to it, or freeze them with requires_grad_(False), which also saves their traffic"
+        if unchanged and self.optimizer is not None:
+            warn(public(f"the optimiser lacks {torch_checks.some_of(unchanged)}, so they are not trained; {remedy}"))
+        elif len(unchanged) < len(self._trainable) and (stuck := torch_checks.with_gradients(self.model, unchanged)):
+            warn(f"{torch_checks.some_of(stuck)} got gradients but did not change, so your optimiser probably lacks them; {remedy}")
 
     def _count_batches(self, loader: Any) -> float:
         """0 if unknown."""

@@ -22,7 +22,7 @@ MAX_COUNTED_BATCHES: Final = 1_000_000
 def count_examples(loader: Any) -> int | None:
     """Return the number of examples in one pass, or None if it cannot be told without loading them."""
     if isinstance(loader, list | tuple):
-        return sum(len(_first_tensor(batch)) for batch in loader)
+        return sum(map(_count_rows, loader))
     sampler = getattr(loader, "sampler", None)
     if isinstance(sampler, BatchSampler):  # its length counts batches
         return _count_indices(sampler)
@@ -71,10 +71,13 @@ def _parts(batch: Any) -> list[Any]:
     return list(batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, list | tuple) else [batch])
 
 
-def _first_tensor(batch: Any) -> Any:
+def _count_rows(batch: Any) -> int:
+    targets = _parts(batch)[-1]
+    if isinstance(targets, list | tuple) and targets and isinstance(targets[0], Mapping):  # a detector's, with a dict for each image
+        return len(targets)
     while isinstance(batch, Mapping | list | tuple):
         batch = _parts(batch)[0]
-    return batch
+    return len(batch)
 
 
 class FirstBatches:

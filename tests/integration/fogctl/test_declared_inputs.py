@@ -360,6 +360,11 @@ def test_a_size_that_the_largest_selection_does_not_bound_is_refused(size):
         pushed(selecting(f"{size} zeros = ConstantOfShape(size) kept = Unsqueeze(zeros, axes)"))
 
 
+def test_a_selection_is_refused_where_no_node_would_limit_its_memory():
+    with pytest.raises(ConfigError, match="although its outputs have fixed sizes"):
+        pushed(graph("(float[1,3] x) => (float[1,1] total)", f"{SELECT} sum = ReduceSum(picked) total = Unsqueeze(sum, axes)"))
+
+
 def test_the_trial_selects_everything():
     nothing = SELECT.replace("Greater", "Less")
     ending = "none = Constant<value = float[2] {0, 0}>() at = Squeeze(found, axes) some = Gather(none, at) kept = Unsqueeze(some, axes)"

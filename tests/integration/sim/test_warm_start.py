@@ -44,6 +44,13 @@ def test_a_job_goes_on_where_the_earlier_one_ended(earlier, job, changes):
     assert foglearn.simulate(job, 2, changes=changes | AGAIN, local=True).history[0]["loss"] < losses[1] < losses[0]
 
 
+def test_another_frozen_base_than_the_versions_is_reported(earlier):
+    earlier(job := learner_spec(learner={"arguments": {"base": "one"}}))
+    assert foglearn.simulate(job, 2, changes=AGAIN, local=True).status.warnings == ()
+    with pytest.warns(UserWarning, match="frozen base is not the one"):
+        foglearn.simulate(job, 2, changes=AGAIN | {"learner.arguments.base": "two"}, local=True)
+
+
 def test_a_missing_version_is_named(earlier):
     with pytest.raises(ConfigError, match=r"own:1 means \$FOGLEARN_DATA/own\.safetensors"):
         foglearn.simulate(learner_spec(), changes=AGAIN)

@@ -40,6 +40,8 @@ class Strikes(Struct):
         most = self.rows.get(task) or max(self.rows.values(), default=MOST_EXAMPLES)
         if self.may_have != "own":
             most = sum(self.rows.values()) or MOST_EXAMPLES if self.may_have == "all" else MOST_EXAMPLES
+        if not examples:
+            return "it has no examples"
         return f"it claims {examples} examples, the node has {most}" if not 0 < examples <= most else ""
 
     def refuse(self, task: str, why: str) -> bool:

@@ -31,8 +31,8 @@ _DATATYPES: Final[dict[int, Datatype]] = {helper.np_dtype_to_tensor_dtype(np.dty
 
 def declare(
     proto: ModelProto, *, classes: Mapping[str, Sequence[str]] | None = None, image: Any = None, sound: Any = None, example: Array | None = None
-) -> None:
-    """Complete the export of a Learner: write its declarations, and add the lengths of outputs that vary.
+) -> DeclaredImage | SoundInput | None:
+    """Complete the export of a Learner: write its declarations, add the lengths of outputs that vary, and return the declared input.
 
     Args:
         proto: The model, which is changed.
@@ -50,6 +50,7 @@ def declare(
     if classes:
         write_classes(proto, classes)
     add_lengths(proto)
+    return declared
 
 
 def write_input(proto: ModelProto, image: Any, sound: Any) -> DeclaredImage | SoundInput | None:

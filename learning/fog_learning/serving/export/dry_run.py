@@ -42,7 +42,7 @@ def dry_run(process: LearnerProcess, private: bool) -> list[Problem]:
         if problem.public.startswith(NOT_INSTALLED):
             return [framed(NOT_TRIED, problem)]
         return [framed("the result cannot be served as the code is now: ", problem)]
-    return [framed("export: ", public(note)) for note in files.export.notes or ()]
+    return [framed("export: ", note) for note in files.export.notes or ()]  # not public, because a shape or a name may come from the rows
 
 
 def main(folder: Path) -> None:

@@ -20,6 +20,8 @@ from fog_learning.training.learner import Arrays
 
 MAX_ROWS: Final = 256
 """Of the example, on which the export is compared."""
+ROUNDING_TOLERANCE: Final = 0.01
+"""Of the range of an output."""
 _TYPES: Final = {"f": FloatTensorType, "i": Int64TensorType, "O": StringTensorType}
 
 
@@ -43,6 +45,8 @@ def convert(estimator: Any, example: Any, opset: int, made_up: bool) -> Converte
     except Exception as error:  # a user's estimator may raise any exception
         remedy = "give one batch as `predict` takes it, and an estimator with all its fitted attributes"
         raise ConfigError(_problem(f"the {title} fails on its example input", error, remedy)) from None
+    if not made_up:
+        _check_float32(estimator, steps[-1], example)
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
@@ -101,6 +105,24 @@ def _expected(estimator: Any, last: Any, rows: Any) -> Arrays:
     if has_a_score_per_class:
         return {"label": predicted, "scores": estimator.decision_function(rows)}
     return {"label": predicted}
+
+
+def _check_float32(estimator: Any, last: Any, example: Any) -> None:
+    """The export is compared on rows in float32. That would hide a column whose differences are lost in the rounding."""
+    if not isinstance(example, np.ndarray) and not hasattr(example, "columns"):
+        return
+    rows = example[:MAX_ROWS]
+    if hasattr(rows, "columns"):
+        rounded = rows.astype({name: np.float32 for name, dtype in rows.dtypes.items() if dtype.kind in "fiu"}).astype(rows.dtypes.to_dict())
+    else:
+        rounded = rows.astype(np.float32).astype(rows.dtype) if rows.dtype.kind in "fiu" else rows
+    exact, served = (_expected(estimator, last, each) for each in (rows, rounded))
+    for name, values in exact.items():
+        if values.dtype.kind == "f" and np.abs(values - served[name]).max() > ROUNDING_TOLERANCE * max(1.0, float(np.ptp(values))):
+            raise ConfigError(
+                "the answers change when the example is rounded to float32, in which the export computes; "
+                "subtract an offset from columns with many digits, such as times, before they reach the estimator"
+            )
 
 
 def _check_encoders(graph: Any) -> None:

@@ -24,6 +24,7 @@ from fog_learning.serving.export.memory import session_memory
 from fog_learning.serving.export.screening import check_strings, screen
 from fog_learning.serving.export.trial import TrialSession, drawn_inputs, tried_signature
 from fog_learning.serving.export.varying_outputs import selecting_everything
+from fog_learning.serving.inference.checks import has_varying_cost
 
 BATCH_ROWS: Final = 32
 MEASURED_STEP_BYTES: Final = 64 << 20
@@ -73,6 +74,11 @@ def checked_file(content: bytes) -> ExportFiles:
 def _try_costliest(content: bytes, signature: Signature) -> None:
     """Run a model that selects by masks as if they selected everything, within the limits of the trial."""
     if (costliest := selecting_everything(content)) is not None:
+        if not has_varying_cost(signature):  # only then does a node limit the memory of a run
+            raise ConfigError(
+                "the values of a request decide how much the model computes after a mask, although its outputs have fixed sizes; "
+                "use torch.where or a product in place of the selection"
+            )
         try:
             session = TrialSession(costliest)
             session.run(drawn_inputs(session, 1, 0, signature.trial_length))

@@ -28,6 +28,7 @@ from fog_learning.serving.export.learner_classes import scored_classes
 from fog_learning.serving.export.learner_file import described_files
 from fog_learning.serving.export.precision import with_float16
 from fog_learning.serving.export.pushed import unzip_maps
+from fog_learning.serving.export.scale_check import batch_notes
 from fog_learning.serving.export.trial import TRIAL_ROWS, TrialSession
 from fog_learning.serving.export.writing import NO_MODULE, REAL_ROWS
 from fog_learning.serving.export_backend import ExportBackend
@@ -106,7 +107,9 @@ def exported_files(write: Write, precision: Precision = "float32", sizes: Sequen
     compare(proto, session, _trials(facts, arrays))
     classes, notes = scored_classes(facts.classes, session.outputs)
     notes += _name_features(proto, facts.features, session.inputs[0])
-    declare(proto, classes=classes, image=facts.image, sound=facts.sound, example=arrays.get(REAL_ROWS))
+    declared = declare(proto, classes=classes, image=facts.image, sound=facts.sound, example=arrays.get(f"{REAL_ROWS}example"))
+    if declared is not None and (batch := arrays.get(f"{REAL_ROWS}batch")) is not None:
+        notes += batch_notes(declared, batch)
     if precision == "float16":
         proto = with_float16(BlockModel(proto, {})).proto
     with _about_the_graph():

@@ -29,11 +29,13 @@ def scored_classes(classes: Mapping[str, list[str]], outputs: Sequence[TensorSpe
     if not classes:
         return {}, []
     if len(classes) > 1:
-        raise ConfigError(public(f"`classes` names the outputs {_listed(list(classes))}, but an answer has one class; keep one of them"))
+        raise ConfigError(public("`classes` names several outputs, but an answer has one class; keep one of them"))
     ((named, names),) = classes.items()
     candidates = [spec for spec in outputs if named in ("", spec.name)]
     if not candidates:
-        raise ConfigError(public(f"`classes` names the output {named!r}, but the module has only {_listed([spec.name for spec in outputs])}"))
+        raise ConfigError(public(f"`classes` names an output that the module lacks; it has only {_listed([spec.name for spec in outputs])}"))
+    if any(spec.name == "logits" and spec.shape[1:] == (len(names),) for spec in candidates):
+        return {"logits": names}, []
     if numbers := next((spec for spec in candidates if _holds_labels(spec, bool(named))), None):
         return {}, [f"`classes` is not used: {numbers.name!r} has the numbers of classes, and answers give them as they are"]
     fitting = [spec for spec in candidates if spec.shape[1:] == (len(names),) and spec.datatype != "BYTES"]
@@ -43,7 +45,8 @@ def scored_classes(classes: Mapping[str, list[str]], outputs: Sequence[TensorSpe
         return {fitting[0].name: names}, []
     shapes = ", ".join(f"{spec.name!r} is {list(spec.shape)}" for spec in candidates[:MAX_SHOWN_NAMES])
     if named and len(candidates[0].shape) == 2 and candidates[0].shape[1] > 1:
-        raise ConfigError(public(f"`classes` has {len(names)} names, but {shapes}; give a name for each column"))
+        text = f"`classes` has {len(names)} names, but {shapes}; give a name for each column"
+        raise ConfigError(Problem(text, "`classes` needs a name for each column of its output", text))
     return {}, [f"`classes` is not used, so answers have no class: that needs an output of shape [rows, {len(names)}], but {shapes}"]
 
 

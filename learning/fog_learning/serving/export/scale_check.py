@@ -20,24 +20,35 @@ MIN_CORRELATION: Final = 0.5
 
 
 def check_scale(declared: DeclaredImage | SoundInput, example: Array) -> None:
-    """example: rows of the input. Raises ConfigError. Zeros and noise contradict nothing, unless the noise is far too large."""
-    values = np.nan_to_num(example[:8].astype(np.float64))
+    """Raise ConfigError if these rows of the module's input contradict the declaration."""
+    if (text := _contradiction(declared, example, "the example input")) is not None:
+        raise ConfigError(f"{text}. If your loop scales the batches itself, give an example_input as the module gets it")
+
+
+def batch_notes(declared: DeclaredImage | SoundInput, batch: Array) -> list[str]:
+    """Return a note if a training batch contradicts the declaration. That is no error, because the user's loop may scale it."""
+    text = _contradiction(declared, batch, "a batch of train_loader")
+    return [] if text is None else [f"{text}, unless your loop scales the batches itself"]
+
+
+def _contradiction(declared: DeclaredImage | SoundInput, rows: Array, source: str) -> str | None:
+    """Zeros and noise contradict nothing, unless the noise is far too large."""
+    values = np.nan_to_num(rows[:8].astype(np.float64))
     low, high = declared.value_range
     kind, evidence = "image" if isinstance(declared, DeclaredImage) else "sound", None
     if not values.size or not np.ptp(values):
-        return
+        return None
     if np.abs(values).max() > NOISE_REACH * max(1.0, -low, high):
         evidence = "has far larger values"
     elif isinstance(declared, DeclaredImage):
         evidence = _photo_evidence(declared, values)
     elif high > 1 and np.abs(values).max() <= 1 and (values % 1).any() and _are_whole(values * 32768):
         evidence = "has samples from -1 to 1"
-    if evidence is not None:
-        keys = "scale, mean and std" if kind == "image" else "scale"
-        raise ConfigError(
-            f"{kind}.scale: the declaration gives values from {low:.5g} to {high:.5g}, but the example input {evidence}; "
-            f"declare the {keys} with which the model is trained"
-        )
+    if evidence is None:
+        return None
+    keys = "scale, mean and std" if kind == "image" else "scale"
+    found = f"the declaration gives values from {low:.5g} to {high:.5g}, but {source} {evidence}"
+    return f"{kind}.scale: {found}; declare the {keys} with which the model is trained"
 
 
 def _photo_evidence(image: DeclaredImage, values: Array) -> str | None:

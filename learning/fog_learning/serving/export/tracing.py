@@ -89,17 +89,19 @@ def trace(learner: str, module: nn.Module, example: Any, opset: int, sizes: Sequ
     return converted
 
 
-def real_rows(learner: Learner, module: nn.Module) -> np.ndarray[Any, Any] | None:
-    """Return the first input of a training batch, or else of the example; None if neither can be had here."""
+def real_rows(learner: Learner, module: nn.Module) -> Arrays:
+    """Return the first input of the `example`, and of a training `batch` if that has the same form and can be had here."""
+    example = _first_input(module, learner.example_input())
+    with suppress(Exception):  # a user's loader may raise any exception, and this node need not have the data
+        batch = _first_input(module, batch_inputs(module, next(iter(getattr(learner, "train_loader", ())))))
+        if (batch.dtype, batch.shape[1:]) == (example.dtype, example.shape[1:]):
+            return {"example": example, "batch": batch}
+    return {"example": example}
 
-    def training_batch() -> Any:
-        return batch_inputs(module, next(iter(getattr(learner, "train_loader", ()))))
 
-    for example in (training_batch, learner.example_input):
-        with suppress(Exception):  # a user's loader may raise any exception, and this node need not have the data
-            rows: np.ndarray[Any, Any] = next(iter(_inputs("", module, example())[0].values())).numpy()
-            return rows
-    return None
+def _first_input(module: nn.Module, example: Any) -> np.ndarray[Any, Any]:
+    rows: np.ndarray[Any, Any] = next(iter(_inputs("", module, example)[0].values())).numpy()
+    return rows
 
 
 def exported(
@@ -183,12 +185,14 @@ def _inputs(learner: str, module: nn.Module, example: Any) -> tuple[dict[str, Te
 
 def _arguments(forward: Forward, example: Any) -> tuple[dict[str, Any], Call]:
     if isinstance(example, Mapping):
+        options = {str(key): value for key, value in example.items() if isinstance(value, bool | int | float | str)}
         tensors = {str(key): value for key, value in example.items() if isinstance(value, Tensor | np.ndarray)}
         if len(forward.required) == 1 and forward.required[0] not in example:  # it takes the whole dict
-            return tensors or dict(example), lambda module, inputs: module(inputs)
-        taken = {key: value for key, value in example.items() if key in forward.required and value is not None}
-        taken |= {key: value for key, value in tensors.items() if key in forward.keywords or forward.takes_any_keyword}
-        return {key: taken[key] for key in example if key in taken}, lambda module, inputs: module(**inputs)
+            return tensors or dict(example), lambda module, inputs: module(options | inputs)
+        options = {key: value for key, value in options.items() if key in forward.keywords or forward.takes_any_keyword}
+        named = {key: value for key, value in example.items() if key in forward.keywords and key not in options and value is not None}
+        taken = named | (tensors if forward.takes_any_keyword else {})
+        return {key: taken[key] for key in example if key in taken}, lambda module, inputs: module(**inputs, **options)
     if not isinstance(example, tuple | list) or len(example) < 2:
         named = {"input": example[0] if isinstance(example, tuple | list) and example else example}
     elif len(forward.positional) == 1 and not forward.takes_any_position:  # it takes the whole tuple

@@ -18,8 +18,8 @@ from fog_learning.training.child import as_arrays
 from fog_learning.training.learner import Arrays, Learner, whole_model
 
 NO_MODULE: Final = "the Learner has no method module(weights) that returns a model"
-REAL_ROWS: Final = "real rows"
-"""The name of the array by which the scale of a declared image or sound is checked."""
+REAL_ROWS: Final = "real rows of the "
+"""Before `example` or `batch`, the name of an array by which the scale of a declared image or sound is checked."""
 
 
 def write(
@@ -55,8 +55,8 @@ def write(
         from fog_learning.serving.export.tracing import real_rows, trace
 
         converted = trace(name, module, _example(learner), opset, sizes, made_up)
-        if media and not made_up and (rows := real_rows(learner, module)) is not None:
-            arrays[REAL_ROWS] = rows
+        if media and not made_up:
+            arrays = {REAL_ROWS + source: rows for source, rows in real_rows(learner, module).items()}
     else:
         _require(("onnx", "skl2onnx"), "export-sklearn")
         from fog_learning.serving.export.estimators import convert
@@ -75,7 +75,10 @@ def write(
                 arrays[f"{title}/{key}"] = array
     facts = {"library": library, "trials": list(converted.trials), "texts": texts, "flops": converted.flops, "notes": converted.notes, **media}
     features = converted.features or _names(getattr(learner, "features", None)) or []
-    return arrays, {**facts, "classes": _classes(getattr(learner, "classes", None), converted.notes), "features": features}
+    classes = getattr(learner, "classes", None)
+    if library == "sklearn" and isinstance(classes, Integral):  # an estimator has its own labels, which need not count from 0
+        classes = None
+    return arrays, {**facts, "classes": _classes(classes, converted.notes), "features": features}
 
 
 def _library(learner: str, module: Any) -> str:
@@ -106,7 +109,7 @@ def _classes(value: Any, notes: list[str]) -> dict[str, list[str]]:
         return {}
     if (names := _names(value)) is not None:
         return {"": names} if names else {}
-    if isinstance(value, Mapping):
+    if isinstance(value, Mapping) and (len(value) == 1 or not all(isinstance(each, Integral) for each in value.values())):
         by_output = {str(output): names for output, each in value.items() if (names := _names(each))}
         if len(by_output) == len(value):
             return by_output

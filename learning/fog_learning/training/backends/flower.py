@@ -24,9 +24,7 @@ class FlowerServer:
     @property
     def strategy(self) -> FlowerStrategy | UnsetType:
         """What this node reports to the coordinator."""
-        if self._found is None or (self._found.strategy is None and not self._found.custom):
-            return UNSET
-        return self._found.built_in or FlowerStrategy("FedAvg")
+        return UNSET if self._found is None else self._found.built_in or FlowerStrategy("FedAvg")
 
     def read(self, call: Callable[..., tuple[dict[str, Any], Any]], nodes: int, begun: bool) -> None:
         """Ask the Learner's process, unless that has been done. call: sends it a request. OpError if the app cannot run in this job."""

@@ -85,6 +85,24 @@ def test_parameters_that_nothing_trains_are_named():
     assert [text.partition(",")[0] for text in take_warnings()] == ["the optimiser lacks 0.weight"]
 
 
+def test_a_head_that_the_loops_own_optimiser_lacks_is_named():
+    def train(model, loader):
+        step(model, SGD(model[0].parameters(), 0.1), next(iter(loader)))
+
+    trained(learner(optimizer=None, train=train))
+    assert [text.partition(" got")[0] for text in take_warnings()] == ["1.weight, 1.bias"]
+
+
+def test_a_trained_extra_without_kept_state_is_named():
+    model, loss = network(), CentreLoss()
+    trained(learner(model, loss=loss, optimizer=SGD([*model.parameters(), *loss.parameters()], 0.1), extras={"loss": loss}))
+    assert [text.partition(",")[0] for text in take_warnings()] == ["extras.loss is reset in every round"]
+
+
+def test_a_detectors_batches_count_their_images():
+    assert learner(loader=[([torch.zeros(3, 8, 8)] * 16, [{"boxes": X}] * 16)] * 5).num_examples() == 80
+
+
 def test_a_second_optimiser_of_the_users_own_is_no_reason_to_warn():
     def train(model, loader, optimizer):
         step(model, SGD(model[0].parameters(), 0.1), next(iter(loader)))
@@ -161,7 +179,11 @@ def every_tenth(model, loader, optimizer):
     return [step(model, optimizer, batch) for batch in loader][9::10][-1]
 
 
-@pytest.mark.parametrize("train", [progress_line, by_index, by_next, shuffled, every_tenth])
+def accumulating(model, loader, optimizer):
+    return torch.tensor([step(model, optimizer, batch) for at, batch in enumerate(loader, 1) if at % 4 == 0 or at == len(loader)]).mean()
+
+
+@pytest.mark.parametrize("train", [accumulating, progress_line, by_index, by_next, shuffled, every_tenth])
 def test_code_that_works_on_its_loader_passes_the_trial(train):
     _, metrics = trained(learner(loader=list(DataLoader(ROWS, 5)), train=train), Round(trial=True))
     assert metrics["loss"] > 0
@@ -209,7 +231,7 @@ def test_a_scheduler_that_the_loop_cannot_step_is_refused():
     with pytest.raises(ConfigError, match=r"ReduceLROnPlateau needs `metrics`.*pass train="):
         trained(scheduled(lambda optimizer: lr_scheduler.ReduceLROnPlateau(optimizer, "max")))
     with pytest.raises(ConfigError, match=r"privacy\.dp: the scheduler ReduceLROnPlateau"):
-        scheduled(lr_scheduler.ReduceLROnPlateau).check_setup(private=True)
+        scheduled(lr_scheduler.ReduceLROnPlateau)._check_setup(private=True)
 
 
 @pytest.mark.parametrize(

@@ -117,6 +117,10 @@ def test_classes_go_to_the_only_output_that_fits_or_to_the_named_one():
     assert scored_classes({"fault": ["a", "b"]}, HEADS) == ({"fault": ["a", "b"]}, [])
 
 
+def test_logits_have_the_classes_whatever_else_fits():
+    assert scored_classes({"": ["a", "b", "c"]}, (*BOXES, TensorSpec("logits", "FP32", (-1, 3)))) == ({"logits": ["a", "b", "c"]}, [])
+
+
 def test_classes_that_fit_several_outputs_are_asked_about_with_the_line_to_write():
     with pytest.raises(ConfigError, match=r'classes=\{"fault": \["fine", "worn"\]\}') as raised:
         scored_classes({"": ["fine", "worn"]}, HEADS)
@@ -410,3 +414,39 @@ def test_any_other_library_hands_in_onnx():
     proto: ModelProto = to_onnx(estimator("logistic").fit(x, y), x[:1].astype(np.float32), target_opset=18)
     signature = export(proto, None, classes=["ok", "worn", "leak"]).export.signature
     assert signature.classes == ("ok", "worn", "leak") and signature.probabilities is True
+
+
+class Optional(nn.Linear):
+    def forward(self, x: Any, normalize: bool = False) -> Any:
+        return super().forward(x / 255 if normalize else x)
+
+
+@slow
+def test_an_option_in_the_example_is_a_constant_of_the_export():
+    module, rows = Optional(3, 2), torch.rand(2, 3) * 255
+    files = export(module, {"x": rows, "normalize": True}, classes={"alice": 1, "bob": 2})
+    np.testing.assert_allclose(answers(files, x=rows.numpy())["output"], module(rows, True).detach(), atol=1e-4)
+    assert "`classes` is not used: it is a dict" in files.export.notes[0]
+
+
+@slow
+@pytest.mark.parametrize(("batch", "noted"), [(torch.rand(2, 3, 4, 4) * 255, True), (torch.rand(2, 3, 5, 5) * 255, False)], ids=["scaled", "resized"])
+def test_a_loop_may_prepare_the_batches_of_a_declared_image_itself(batch: Any, noted: bool):
+    module = nn.Sequential(nn.Flatten(), nn.Linear(48, 2))
+    files = export(module, torch.zeros(2, 3, 4, 4), image={"scale": (0, 1), "fit": "stretch"}, train_loader=[(batch, None)])
+    assert ["unless your loop scales" in note for note in files.export.notes or ()] == [True] * noted
+
+
+def test_a_count_of_classes_leaves_an_estimator_its_labels():
+    from sklearn.linear_model import LogisticRegression
+
+    rows = np.eye(3).repeat(5, 0)
+    assert export(LogisticRegression().fit(rows, np.repeat([1, 2, 3], 5)), rows, classes=3).export.signature.classes == ("1", "2", "3")
+
+
+def test_an_estimator_that_needs_more_digits_than_float32_has_is_refused():
+    from sklearn.linear_model import LinearRegression
+
+    times = 1.7e9 + np.arange(100.0)[:, None]
+    with pytest.raises(ConfigError, match="rounded to float32"):
+        export(LinearRegression().fit(times, np.arange(100.0)), times)
