@@ -260,7 +260,8 @@ def disclosed(examples: ExampleSet | None, setup: WorkerSetup, desired: DesiredJ
     sets = (examples, *examples.others)
     counts = {slot: each.counts[slot] for each in sets for slot in told if slot in each.counts}
     first, *others = (replace(each, counts={}, rows={slot: each.rows[slot] for slot in own if slot in each.rows}) for each in sets)
-    return replace(first, counts=counts, others=tuple(others))
+    declarations = {slot: digest for slot, digest in (examples.declarations or {}).items() if slot in own}
+    return replace(first, counts=counts, others=tuple(others), declarations=declarations or UNSET)
 
 
 def warnings_of(backend: Backend, setup: WorkerSetup, desired: DesiredJob) -> list[str]:

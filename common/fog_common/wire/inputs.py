@@ -134,7 +134,9 @@ class ExampleSet(Struct, frozen=True):
     text: TextInput | UnsetType = UNSET
     """Both as in Inputs."""
     flower: FlowerStrategy | UnsetType = UNSET
-    """Of a job with a Flower app that has a server."""
+    """Of a job with a Flower app."""
+    declarations: Annotated[dict[Whole, Word], Meta(max_length=MANY)] | UnsetType = UNSET
+    """Slot -> digest of its Learner's `classes`, `features`, `image` and `sound`."""
 
 
 class Scale(Struct, frozen=True):

@@ -35,6 +35,10 @@ OTHER_BASE: Final = (
     "the frozen base is not the one on which retrain.model was trained, so that version's weights may not fit it; "
     "use the code, seed and pretrained weights of its own job"
 )
+OTHER_DECLARATIONS: Final = (
+    "the Learner's `classes`, `features`, `image` or `sound` differ from those of other nodes, so the average may mix up classes or columns; "
+    "list them in the code, instead of deriving them from each node's data"
+)
 _T = TypeVar("_T")
 
 
@@ -97,12 +101,26 @@ def agree_on_learner(job: Job, registry: Registry) -> None:
     job.versions = job.versions or _versions(job, registry)
     if job.inputs is None and (reports := _reports(job, registry)):
         usual = _usual(reports)
+        _compare_declarations(job, registry)
         if job.weights not in ("", usual.base):  # so far that of `retrain.model`
             for name in reports:
                 record_warnings(job, name, [OTHER_BASE])
         job.inputs, job.layout, job.weights = Inputs((), shared=usual.shared), usual.shared.layout, usual.base
     elif not job.layout and (workers := _workers(job, registry)):  # a job that the coordinator has taken over
         job.layout, job.weights = mode((worker.layout, worker.weights) for worker in workers.values())
+
+
+def _compare_declarations(job: Job, registry: Registry) -> None:
+    """Warn of the nodes that declare something else than most. It is no error, since a Learner may use these names for another purpose."""
+    digests = {
+        name: digest
+        for name, worker in _workers(job, registry).items()
+        if worker.examples is not None
+        for digest in (worker.examples.declarations or {}).values()
+    }
+    for nodes in _groups(digests, lambda digest: digest)[1:]:
+        for name in nodes:
+            record_warnings(job, name, [OTHER_DECLARATIONS])
 
 
 def _versions(job: Job, registry: Registry) -> dict[str, str]:

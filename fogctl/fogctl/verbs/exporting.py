@@ -12,12 +12,14 @@ from msgspec import UNSET
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.api.verbs import ReadModel
+from fog_common.wire.api.states import ENDED
+from fog_common.wire.api.verbs import ListJobs, ReadModel
 from fog_common.wire.serving import Precision
 from fogctl.completion import model_names
 from fogctl.jobfile import SetOption
 from fogctl.mended_learner import mended_learner
 from fogctl.session import Session
+from fogctl.show.output import write_note
 from fogctl.verbs.jobs import AtMost
 from fogctl.verbs.key import KeyOption
 from fogctl.verbs.serving import with_selection
@@ -106,6 +108,9 @@ def export(
         for spec in specs.values():
             run_export(client, spec, session.out.note, at_most)
         body = client.ask(ReadModel(version.ref))
+        for job in client.ask(ListJobs()).jobs if mended is not None else ():
+            if job.serving is not None and job.state not in ENDED and (job.serving.model, job.serving.version) == (version.name, version.number):
+                write_note(f"warning: {job.job} still serves the earlier file; run `fogctl job stop {job.job}`, and `fogctl serve {version.ref}`")
     session.out.result(body, version_lines(body))
 
 

@@ -34,10 +34,11 @@ from fog_common.program.tether import die_with_parent, go_first
 from fog_learning.training import pipe
 from fog_learning.training.gpu import gpu_problem, uses_gpu
 from fog_learning.training.job_warnings import take_warnings, warn
-from fog_learning.training.learner import Arrays, Context, Learner, Round
+from fog_learning.training.learner import Arrays, Context, Learner, Round, declarations_digest
 from fog_learning.training.libraries import imported_libraries
 from fog_learning.training.metrics import as_numbers
 from fog_learning.training.pipe import Message
+from fog_learning.training.project_modules import ProjectModules, is_own_file
 from fog_learning.training.seeding import noise_uses_global_generators, protect_flower_noise, round_seed, seed_all, seed_from_secret
 
 MOST_EXAMPLES: Final = 2**32 - 1
@@ -137,6 +138,9 @@ class Learners(Code):
         super().__init__(setup)
         self._built: dict[tuple[int, bool], Learner] = {}
         self._weight_files = _RecordingPaths(setup["places"]["weight_files"])
+        self._modules = ProjectModules("" if setup["flower"] else self.folder)  # Flower's own simulation shares them too
+        self._shapes: dict[str, tuple[int, ...]] | None = None
+        """Of the initial weights of the first instance."""
 
     def describe(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
         """Return, with `count`, the number of examples, and with `first` all that is the same on every node. The Learner must not have trained yet."""
@@ -144,11 +148,25 @@ class Learners(Code):
         examples = self._examples(learner) if request["count"] else 0
         if examples and hasattr(learner, "uses_our_loop") and (check_setup := getattr(learner, "_check_setup", None)):
             self._call("TorchLearner", partial(check_setup, private=request.get("per_row", False)))
-        if not request["first"]:
-            return {"examples": examples}, {}
+        facts = {"examples": examples, "declarations": declarations_digest(learner)}
+        if not request["first"] and self._setup["flower"]:
+            return facts, {}
         weights = as_arrays("initial_weights", self._call("initial_weights", learner.initial_weights))
+        self._compare_shapes(weights)
+        if not request["first"]:
+            return facts, {}
         buffers, base = self._call("buffers", lambda: sorted(map(str, learner.buffers()))), self._call("base_digest", learner.base_digest)
-        return {"examples": examples, "buffers": buffers, "base": str(base)}, {"weights": weights}
+        return {**facts, "buffers": buffers, "base": str(base)}, {"weights": weights}
+
+    def _compare_shapes(self, weights: Arrays) -> None:
+        """The coordinator compares the nodes, but the slots of a simulation all live here."""
+        shapes = {name: array.shape for name, array in weights.items()}
+        first = self._shapes = self._shapes or shapes
+        if name := next((name for name in (*first, *shapes) if first.get(name) != shapes.get(name)), None):
+            found = f"{name[:80]!r} is {shapes.get(name, 'missing')} here, and {first.get(name, 'missing')} on another node"
+            remedy = "give all nodes the same vocabulary and classes, instead of deriving them from each node's data"
+            text = f"the nodes' Learners share different arrays: {found}; {remedy}"
+            raise Mistake(Problem(text, f"the nodes' Learners share different arrays; {remedy}", text))
 
     def train(self, request: Mapping[str, Any], groups: dict[str, Arrays]) -> Message:
         learner, setup = self._learner(request), self._setup
@@ -224,8 +242,16 @@ class Learners(Code):
 
     def _learner(self, request: Mapping[str, Any]) -> Learner:
         key = (request["slot"], request["central"])
+        self._modules.switch_to(key)
         if key not in self._built:
-            self._built[key] = self._build(self._factory(), request)
+            try:
+                factory = self._factory()
+            except Exception:  # an import may register something that a library takes only once
+                if not self._modules.share():
+                    raise
+                warn(public("the project cannot be imported twice, so the Learners of one process share its globals; keep no data in them"))
+                factory = self._factory()
+            self._built[key] = self._build(factory, request)
         return self._built[key]
 
     def _factory(self) -> Callable[..., Any]:
@@ -388,11 +414,6 @@ def _forms(problem: Problem) -> list[str]:
 
 def _one_line(problem: Problem) -> Problem:
     return Problem(*(" ".join(form.split())[:LONGEST_TEXT] for form in (problem, problem.public, problem.unsealed)))
-
-
-def is_own_file(file: str, folder: str) -> bool:
-    """Whether a file of a traceback is the user's code in that folder, which may also hold a virtual environment."""
-    return Path(file).is_relative_to(folder) and not {"site-packages", "fog_learning"} & set(Path(file).relative_to(folder).parts)
 
 
 def _usage() -> dict[str, float]:

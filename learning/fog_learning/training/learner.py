@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping
@@ -177,6 +178,22 @@ class Learner(ABC):
 def describe(learner: Learner, weights: Arrays) -> tuple[Arrays, dict[str, Any]]:
     """Return no arrays, the Learner's digest of its frozen `base`, and whether it `has_module`."""
     return {}, {"base": str(learner.base_digest()), "has_module": getattr(learner.module, "__func__", None) is not Learner.module}
+
+
+def declarations_digest(learner: Learner) -> str:
+    """Return a digest of the names of its classes and features, and of its image or sound; '' if it declares none."""
+    values = [getattr(learner, "__dict__", {}).get(key) for key in ("classes", "features", "image", "sound")]  # a property may need data
+    declared = [*map(_as_declaration, values)]
+    return hashlib.sha256(repr(declared).encode()).hexdigest()[:16] if any(declared) else ""
+
+
+def _as_declaration(value: Any) -> Any:
+    """Return None for what a Learner keeps under such a name for another purpose, such as its rows, or the numbers of its node's classes."""
+    if isinstance(value, dict):
+        return None if any(hasattr(each, "shape") for each in value.values()) else value
+    if isinstance(value, list | tuple | np.ndarray) and getattr(value, "ndim", 1) == 1 and all(isinstance(each, str) for each in value):
+        return [*map(str, value)]
+    return None
 
 
 def whole_model(learner: Learner, weights: Arrays) -> Any:

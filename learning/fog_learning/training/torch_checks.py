@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from inspect import Parameter, signature
 from typing import Any
 
-from torch import nn, optim
+from torch import Tensor, jit, nn, optim
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
@@ -59,6 +60,27 @@ def check_extras(stateful: Mapping[str, Any], model: nn.Module) -> None:
     for name, module in stateful.items():
         if isinstance(module, nn.Module) and not local.isdisjoint(map(id, module.parameters())):
             warn(public(f"{name} is reset in every round, so it forgets what it has learned; pass keep_state=True"))
+
+
+@contextmanager
+def input_shapes(model: nn.Module) -> Iterator[list[tuple[int, ...]]]:
+    """Collect the shape of one row of the first input, for each call of the model."""
+    shapes: list[tuple[int, ...]] = []
+
+    def record(module: nn.Module, inputs: tuple[Any, ...]) -> None:
+        shapes.extend(tuple(each.shape[1:]) for each in inputs[:1] if isinstance(each, Tensor))
+
+    with nullcontext() if isinstance(model, jit.ScriptModule) else model.register_forward_pre_hook(record):
+        yield shapes
+
+
+def check_input(batch: Any, shapes: Sequence[tuple[int, ...]]) -> None:
+    """Warn if the training loop gives the model another shape than the loader does, from which the export would take it."""
+    if isinstance(batch, Tensor) and shapes and (given := tuple(batch.shape[1:])) not in shapes:
+        warn(
+            f"train_loader gives examples of shape {given}, but your loop gives the model {shapes[0]}. What the loop does to a batch is not "
+            "served, so declare `image` or `sound` as the model gets it, and pass an example_input of that shape"
+        )
 
 
 def check_scheduler(scheduler: Any, model: nn.Module) -> None:

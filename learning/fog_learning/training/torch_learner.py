@@ -168,7 +168,11 @@ class TorchLearner(Learner):
         try:
             if self.__mechanism is None and (batches := self._count_batches(self.train_loader)) > TRIAL_BATCHES:
                 with contextlib.suppress(Exception):  # the code may need a whole pass, so only an error with the real loader counts
-                    trained, metrics = self._train_on(FirstBatches(self.train_loader, batches, self.num_examples()), weights, round)
+                    loader = FirstBatches(self.train_loader, batches, self.num_examples())
+                    with torch_checks.input_shapes(self.model) as shapes:
+                        trained, metrics = self._train_on(loader, weights, round)
+                    if self._example_input is None and (getattr(self, "image", None) or getattr(self, "sound", None)):
+                        torch_checks.check_input(batch_inputs(self.model, loader.first), shapes)
                     if math.isfinite(metrics.get("loss", 0.0)):
                         return trained, metrics
                 round.fraction = 1.0

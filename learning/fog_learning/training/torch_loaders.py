@@ -85,6 +85,7 @@ class FirstBatches:
 
     def __init__(self, loader: Any, batches: float, examples: int) -> None:
         self._loader, self._skipped, self._examples = loader, batches - TRIAL_BATCHES, examples
+        self.first: Any = None
         self.skipped_s = 0.0
         """How long the other batches would have taken, going by the last one: the first also pays for warming up."""
 
@@ -92,6 +93,7 @@ class FirstBatches:
         began = ended = perf_counter()
         for index, batch in enumerate(islice(self._loader, TRIAL_BATCHES)):
             if index == 0:
+                self.first = batch
                 check_count(self._loader, self._examples, batch)
             yield batch
             began, ended = ended, perf_counter()

@@ -110,3 +110,51 @@ def test_one_node_cannot_crowd_out_the_warnings_of_others(monkeypatch):
 def test_a_model_that_grows_is_told_that_it_cannot_be_federated():
     with pytest.raises(ConfigError, match=r"random forests.*cannot be federated"):
         run_local(job_from(uneven("grows", [0])), 2)
+
+
+SCRIPT = """
+import numpy as np
+import foglearn
+from parts import data
+{more}
+
+class Script(foglearn.Learner):
+    def __init__(self, context, names="ab"):
+        data.target = 10.0 * context.slot
+        self.classes = list(names if context.slot == 2 else "ab")
+
+    num_examples = lambda self: 1
+    initial_weights = lambda self: {{"w": np.zeros(len(self.classes))}}
+
+    def train(self, weights, round):
+        from parts.data import target
+
+        return {{"w": weights["w"] + target + 1}}, {{}}
+"""
+
+
+def script(folder, more="", **arguments):
+    (folder / "parts").mkdir()
+    (folder / "parts/data.py").write_text("target = None")
+    (folder / "script.py").write_text(SCRIPT.format(more=more))
+    return learner_spec("script:Script", {"project": str(folder), "arguments": arguments}, train={"rounds": 1}, evaluation={"where": "none"})
+
+
+def test_each_simulated_node_has_its_own_globals(tmp_path):
+    assert run_local(job_from(script(tmp_path)), 4).weights["w"].tolist() == [16, 16]
+
+
+def test_a_project_that_cannot_be_imported_twice_runs_with_a_warning(tmp_path):
+    status = simulated(script(tmp_path, "assert not hasattr(np, 'registered'); np.registered = True"))
+    assert status["state"] == "finished"
+    assert ["cannot be imported twice" in text for text in status["warnings"]] == [True]
+
+
+def test_a_node_with_other_classes_is_named(tmp_path):
+    (warning,) = simulated(script(tmp_path, names="Ba"))["warnings"]
+    assert warning.startswith("node-3: the Learner's `classes`")
+
+
+def test_a_simulated_node_with_other_shapes_is_refused_in_the_preflight(tmp_path):
+    (problem,) = simulated(script(tmp_path, names="abc"))["problems"]
+    assert problem.startswith("node-3: the nodes' Learners share different arrays: 'w' is (3,) here, and (2,)")

@@ -53,8 +53,9 @@ def _outputs(session: TrialSession, feed: Mapping[str, Array], title: str) -> li
     try:
         return session.run(feed)
     except ConfigError as error:
-        start, cause = f"the export fails on {title}, which the module takes", str(error).rpartition("Status Message: ")[2].strip()[-200:]
-        remedy = "the first axis of each input must count the rows, as it does with batch_first=True"
+        start, cause = f"the export fails on {title}, which the module takes", str(error).rpartition("Status Message: ")[2].strip()
+        cause = cause if len(cause) <= 200 else f"… {cause[-200:].partition(' ')[2]}"
+        remedy = "the first axis must count the rows, in each input and inside the module; build recurrent layers with batch_first=True"
         raise ConfigError(Problem(f"{start} ({cause}); {remedy}", f"{start}; {remedy}")) from None
 
 

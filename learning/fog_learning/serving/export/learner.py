@@ -103,6 +103,7 @@ def exported_files(write: Write, precision: Precision = "float32", sizes: Sequen
     if facts.library == "torch":
         anonymous(proto)
     unzip_maps(proto)
+    _fix_class_axis(proto, facts, arrays)
     session = _session(proto)
     compare(proto, session, _trials(facts, arrays))
     classes, notes = scored_classes(facts.classes, session.outputs)
@@ -131,6 +132,15 @@ def _session(proto: ModelProto) -> TrialSession:
     has_float64 = any(tensor.data_type == TensorProto.DOUBLE and tensor.dims for tensor in proto.graph.initializer)
     with _about_the_graph("; it lacks many operators in float64, so convert module and example with .float()" if has_float64 else ""):
         return TrialSession(proto.SerializeToString())
+
+
+def _fix_class_axis(proto: ModelProto, facts: Facts, arrays: Mapping[str, Array]) -> None:
+    """Give an output its width, which torch leaves free after `view(rows, length, -1)`, if that is the number of classes at every length."""
+    counts = {len(names) for names in facts.classes.values()}
+    for info in proto.graph.output if "shorter sequences" in facts.trials else ():
+        dims, widths = info.type.tensor_type.shape.dim, {arrays.get(f"{title}/{info.name}", np.empty(0)).shape[1:] for title in facts.trials}
+        if len(dims) == 2 and len(counts) == 1 and widths == {(*counts,)}:
+            (dims[1].dim_value,) = counts
 
 
 def _trials(facts: Facts, arrays: Mapping[str, Array]) -> dict[str, dict[str, Array]]:

@@ -47,7 +47,10 @@ def scored_classes(classes: Mapping[str, list[str]], outputs: Sequence[TensorSpe
     if named and len(candidates[0].shape) == 2 and candidates[0].shape[1] > 1:
         text = f"`classes` has {len(names)} names, but {shapes}; give a name for each column"
         raise ConfigError(Problem(text, "`classes` needs a name for each column of its output", text))
-    return {}, [f"`classes` is not used, so answers have no class: that needs an output of shape [rows, {len(names)}], but {shapes}"]
+    note = f"`classes` is not used, so answers have no class: that needs an output of shape [rows, {len(names)}], but {shapes}"
+    if any([size for size in spec.shape[1:] if size != 1] == [len(names)] for spec in candidates):
+        note += "; return scores.flatten(1) in evaluation mode"
+    return {}, [note]
 
 
 def _holds_labels(spec: TensorSpec, is_named: bool) -> bool:

@@ -17,8 +17,8 @@ from fog_learning.serving.export.files import ExportFiles
 from fog_learning.serving.export.learner import exported_files, no_module
 from fog_learning.serving.export.writing import write
 from fog_learning.serving.results.learner import built_learner
-from fog_learning.training.child import is_own_file
 from fog_learning.training.learner import describe
+from fog_learning.training.project_modules import is_own_file
 
 
 def export_result(path: Path, section: LearnerSection, precision: Precision) -> ExportFiles:

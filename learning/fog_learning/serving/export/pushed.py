@@ -271,7 +271,8 @@ def _one_by_one(model: ModelProto, session: TrialSession, signature: Signature) 
     if firsts != {(-1,)}:
         return (1,) in firsts and firsts <= {(1,), (-1,)}
     operators = {node.op_type for node in all_nodes(model.graph.node)}
-    if operators & _STEPPING and "DynamicQuantizeLinear" not in operators:
+    takes_tokens = any(spec.shape == (-1, -1) and "INT" in spec.datatype for spec in signature.inputs)  # a transformer may have time first
+    if (operators & _STEPPING or takes_tokens) and "DynamicQuantizeLinear" not in operators:
         return False
     try:
         runs = {rows: session.run(drawn_inputs(session, rows, 0, signature.trial_length)) for rows in (1, 2)}

@@ -29,6 +29,9 @@ RANDOM_ROWS: Final = 8
 """Of the trial that stands in for an example whose values are all equal."""
 _ON_VALUES: Final = "its control flow depends on data{}; use tensor operations such as torch.where in place of `if`, .item() and .tolist()"
 _PACKED: Final = "ONNX has no packed sequences{}; in evaluation mode, run the layer on the padded batch and gather the step at each length"
+_HIDDEN_STATE: Final = (
+    "a served model keeps no hidden state, so let module() return a wrapper that starts from zeros (`fogctl docs export-a-learner`)"
+)
 
 Inputs = Mapping[str, Tensor]
 Call = Callable[[nn.Module, dict[str, Tensor]], Any]
@@ -57,6 +60,7 @@ def trace(learner: str, module: nn.Module, example: Any, opset: int, sizes: Sequ
     """Export the module of the Learner with this name. Other arguments and errors as of `writing.write`."""
     if isinstance(module, torch.jit.ScriptModule):
         raise ConfigError(public(f"torch cannot export TorchScript; give {learner} the module without torch.jit.script or torch.jit.trace"))
+    example = _only_input(module, example, made_up)
     inputs, call = _inputs(learner, module, example)
     if made_up:
         inputs = {key: _random(each) if each.is_floating_point() else torch.ones_like(each) for key, each in inputs.items()}
@@ -100,7 +104,7 @@ def real_rows(learner: Learner, module: nn.Module) -> Arrays:
 
 
 def _first_input(module: nn.Module, example: Any) -> np.ndarray[Any, Any]:
-    rows: np.ndarray[Any, Any] = next(iter(_inputs("", module, example)[0].values())).numpy()
+    rows: np.ndarray[Any, Any] = next(iter(_inputs("", module, _only_input(module, example))[0].values())).numpy()
     return rows
 
 
@@ -120,10 +124,14 @@ def exported(
 def _export_problem(error: BaseException, title: str) -> Problem:
     while error.__cause__ is not None and type(error).__module__.startswith("torch.onnx") and "No ONNX function" not in str(error):
         error = error.__cause__
-    cause, place, start = str(error).strip().partition("\n")[0][:300], _place(error), f"torch cannot export {title}"
+    first, _, rest = str(error).strip().partition("\n")
+    cause = f"{first} {next(iter(rest.strip().splitlines()), '')}" if first.endswith(":") else first
+    cause, place, start = cause[:400], _place(error), f"torch cannot export {title}"
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     if any("pack_padded" in frame.f_code.co_name or PackedSequence in map(type, frame.f_locals.values()) for frame in frames):
         return public(f"{start}: {_PACKED.format(place)}")
+    if any(frame.f_code.co_name == "_detect_is_causal_mask" for frame in frames):
+        return public(f"{start}: the transformer looks at the values of its mask{place}; pass is_causal=True or False with the mask")
     if "data-dependent" in cause:
         return public(f"{start}: {_ON_VALUES.format(place)}")
     remedy = "; write that step with other torch operations, or leave it out in evaluation mode"
@@ -172,7 +180,7 @@ def _inputs(learner: str, module: nn.Module, example: Any) -> tuple[dict[str, Te
     named, call = _arguments(Forward(module), example)
     for key, value in named.items():
         if not isinstance(value, Tensor | np.ndarray):
-            remedy = "give a tensor, or a tuple or dict of tensors"
+            remedy = _HIDDEN_STATE if isinstance(value, tuple) else "give a tensor, or a tuple or dict of tensors"
             raise ConfigError(public(f"{learner}.example_input gave a {type(value).__name__} as {key!r}; {remedy}"))
     inputs = {key: torch.as_tensor(value).detach().cpu() for key, value in named.items()}
     rows = {tuple(each.shape[:1]) for each in inputs.values()}
@@ -181,6 +189,24 @@ def _inputs(learner: str, module: nn.Module, example: Any) -> tuple[dict[str, Te
         text = f"{learner}.example_input gave {_shapes(inputs) or 'nothing that forward takes'}; {rule}"
         raise ConfigError(Problem(text, f"{learner}.example_input: {rule}", text))
     return inputs, call
+
+
+def _only_input(module: nn.Module, example: Any, made_up: bool = False) -> Any:
+    """Of a dict such as {image, mask} for `forward(x)`, return the only tensor that the module takes, unless it takes the whole dict."""
+    required = Forward(module).required
+    if not isinstance(example, Mapping) or len(required) != 1 or required[0] in example:
+        return example
+    tensors = {key: value.cpu() for key, value in example.items() if isinstance(value, Tensor) and value.ndim}
+    tried = {key: torch.ones_like(value) if made_up else value.clone() for key, value in tensors.items()}
+
+    def takes(argument: Any) -> bool:
+        with torch.no_grad(), suppress(Exception):  # a user's module may raise any exception
+            module.cpu().eval()(argument)
+            return True
+        return False
+
+    taken = [] if takes({**example, **tried}) else [key for key in tensors if takes(tried[key])]
+    return tensors[taken[0]] if len(taken) == 1 else example
 
 
 def _arguments(forward: Forward, example: Any) -> tuple[dict[str, Any], Call]:
@@ -325,7 +351,8 @@ def _trials(flat: _Flat, inputs: Inputs, varied: Inputs | None, proto: Any, size
             batches |= {f"{kind} row {row + 1}": tuple(each[row : row + 1] for each in rows.values()) for row in range(count)}
     tokens = _sequences(inputs)
     if free := [each.name for each in proto.graph.input if each.name in tokens and each.type.tensor_type.shape.dim[1].dim_param]:
-        batches["shorter sequences"] = _batch({key: each[:, :-1] if key in free else each for key, each in inputs.items()}, 2 if sizes else 1)
+        shorter = {key: each[:, :-1] if key in free else each for key, each in inputs.items()}
+        batches["shorter sequences"] = _batch(shorter, TRACED_ROWS + 1 if sizes else 1)  # not the traced number, which a graph may have kept
     trials = {}
     for title, batch in batches.items():
         try:

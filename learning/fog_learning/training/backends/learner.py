@@ -95,6 +95,7 @@ class LearnerBackend:
         self._rows: dict[int, int] = {}
         self._opened: list[str] = []
         """The weights that a process which has ended asked for."""
+        self._declarations: dict[int, str] = {}
         self._data_sets: set[str] = set()
         self._problems: list[str] | None = None
         self.warnings: dict[str, set[int]] = {}
@@ -258,6 +259,8 @@ class LearnerBackend:
         )
         if count:
             self._rows[slot] = answer["examples"]
+        if answer["declarations"] and not central and not self.job.privacy.dp:  # the names may come from the rows
+            self._declarations[slot] = answer["declarations"]
         if self._first is None:
             first = Arrays(groups["weights"])
             if reserved := sorted(first.keys() - self._model(first).keys()):
@@ -374,7 +377,13 @@ class LearnerBackend:
         if self._process is not None:
             costs = LearnerCosts(self.seconds.get("train", 0.0), self._process.peak_bytes + STATE_COPIES * state_bytes)
             self.examples = ExampleSet(
-                (), rows=dict(self._rows), shared=self.shared, costs=costs, libraries=self._process.libraries, flower=self._flower.strategy
+                (),
+                rows=dict(self._rows),
+                shared=self.shared,
+                costs=costs,
+                libraries=self._process.libraries,
+                flower=self._flower.strategy,
+                declarations=dict(self._declarations) or UNSET,
             )
             if self._try_export and self._trial and 0 in training:
                 for warning in export_warnings(self._process, self.job, self._options, self._memory_bytes):

@@ -246,3 +246,12 @@ def test_a_scheduler_that_the_loop_cannot_step_is_refused():
 def test_a_schedule_without_its_effect_is_reported(make, keep_state, said):
     trained(scheduled(make, keep_state=keep_state))
     assert [said in text for text in take_warnings()] == [True]
+
+
+@pytest.mark.parametrize(("example", "warned"), [(None, True), (torch.zeros(2, 2), False)])
+def test_a_loop_that_resamples_a_declared_sound_needs_an_example(example, warned):
+    def train(model, loader, optimizer):
+        return sum(step(model, optimizer, (x[:, ::2], y)) for x, y in loader)
+
+    trained(learner(nn.Linear(2, 2), train=train, sound={"rate": 8000}, example_input=example), Round(trial=True))
+    assert ["shape (4,), but your loop gives the model (2,)" in text for text in take_warnings()] == [True] * warned

@@ -450,3 +450,15 @@ def test_an_estimator_that_needs_more_digits_than_float32_has_is_refused():
     times = 1.7e9 + np.arange(100.0)[:, None]
     with pytest.raises(ConfigError, match="rounded to float32"):
         export(LinearRegression().fit(times, np.arange(100.0)), times)
+
+
+@slow
+def test_of_an_image_and_its_mask_the_one_that_forward_takes_is_the_input():
+    files = export(nn.Conv2d(3, 1, 1), {"mask": torch.zeros(2, 4, 4).long(), "image": torch.rand(2, 3, 4, 4)})
+    assert [(spec.name, spec.shape) for spec in files.export.signature.inputs] == [("input", (-1, 3, 4, 4))]
+
+
+@slow
+def test_the_scores_of_the_next_word_have_their_classes():
+    module = Net(lambda layers, x: layers[0](x.flatten()).view(x.size(0), x.size(1), -1)[:, -1], nn.Embedding(3, 3))
+    assert export(module, torch.randint(3, (2, 5)), classes=["a", "b", "c"]).export.signature.classes == ("a", "b", "c")

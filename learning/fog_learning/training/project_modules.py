@@ -1,0 +1,56 @@
+"""Gives each Learner in a process its own copy of the project's modules, as it has on a node of its own. Imports only the standard library."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Hashable
+from pathlib import Path
+from types import ModuleType
+from typing import Final
+
+_OURS: Final = ("foglearn", "fog_common", "fog_learning")
+
+
+def is_own_file(file: str, folder: str) -> bool:
+    """Whether a file is the user's code in that folder, which may also hold a virtual environment."""
+    return Path(file).is_relative_to(folder) and not {"site-packages", "fog_learning"} & set(Path(file).relative_to(folder).parts)
+
+
+class ProjectModules:
+    """Scripts keep their loaders and models in globals. If simulated nodes shared those, all would train on the data of one."""
+
+    def __init__(self, folder: str) -> None:
+        self._folder = folder
+        self._seen = set(sys.modules)
+        self._packages: set[str] = set()
+        """The project's top-level modules and packages that have been imported."""
+        self._names: set[str] = set()
+        self._current: Hashable = None
+        self._parked: dict[Hashable, dict[str, ModuleType]] = {}
+
+    def switch_to(self, owner: Hashable) -> None:
+        """Put this owner's modules into `sys.modules`. A new owner has none, so it imports them anew."""
+        if owner == self._current:
+            return
+        self._find_new_modules()
+        self._parked[self._current] = {name: sys.modules.pop(name) for name in self._names if name in sys.modules}
+        sys.modules.update(self._parked.pop(owner, {}))
+        self._current = owner
+
+    def share(self) -> bool:
+        """Go back to the modules of the first owner for good, as code needs that cannot be imported twice. Return False if there is none."""
+        if (first := next(filter(None, self._parked.values()), None)) is None:
+            return False
+        sys.modules.update(first)
+        self._folder, self._packages, self._names, self._parked = "", set(), set(), {}
+        return True
+
+    def _find_new_modules(self) -> None:
+        new = sys.modules.keys() - self._seen
+        self._seen |= new
+        for name in new if self._folder else ():
+            file = getattr(sys.modules[name], "__dict__", {}).get("__file__")  # getattr would wake a lazy module
+            if isinstance(file, str) and is_own_file(file, self._folder) and name.partition(".")[0] not in _OURS:
+                self._packages.add(name.partition(".")[0])
+        if new:  # a package without __init__.py has no file
+            self._names = {name for name in self._seen if name.partition(".")[0] in self._packages}
