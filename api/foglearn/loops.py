@@ -18,7 +18,7 @@ from fog_learning.core.job_checks.retrain import require_captured
 from fog_learning.core.job_checks.unused_keys import warnings_in
 from fog_learning.core.job_reader import job_in
 from fog_learning.core.registry import method_of
-from fog_learning.job.sections import job_spec
+from fog_learning.job.sections import JobFile, job_spec
 from foglearn.client import Client
 from foglearn.pretrained import with_base
 from foglearn.projects import Note, ship
@@ -38,14 +38,24 @@ def read_loop(document: config.Document, warn: Note = warnings.warn) -> LoopFile
     section = config.Document(
         file.cycle_job(file.model), document.source, inside(document.lines), inside(document.options), (), inside(document.written)
     )
+    _require_captured(section)
     job = job_in(section, fit=True)
-    try:
-        require_captured(job, method_of(job))
-    except ConfigError as error:
-        raise section.located(error) from None
     for text in warnings_in(section, job, False):
         warn(text)
     return replace(file, job=job_spec(replace(job, retrain=UNSET)))
+
+
+def _require_captured(section: config.Document) -> None:
+    """Check this first, because the remedy of another error could be to move rows, which a loop must not."""
+    try:
+        job = section.to(JobFile)
+        method = method_of(job)
+    except ConfigError:  # reading the job names these
+        return
+    try:
+        require_captured(job, method)
+    except ConfigError as error:
+        raise section.located(error) from None
 
 
 def submit_loop(client: Client, file: LoopFile, key: Path | None = None, unsigned: bool = False, note: Note = warnings.warn) -> LoopStatus:

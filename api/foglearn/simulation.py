@@ -30,10 +30,8 @@ from fog_sim import costs
 from fog_sim.faults import load_schedule
 from fog_sim.links import fleet
 from fog_sim.local import NODES, fleet_for, hand_in, run_on
-from fog_sim.parent import Parent
 from fog_sim.shape import load_shape, shape_for
 from fog_sim.world import Simulation
-from foglearn.export_trials import ExportTrials
 from foglearn.following import checked_end, whole_status
 from foglearn.history import Progress, Record, Reporter, records
 from foglearn.jobfile import JobSource, checked_spec, refuse_registered, without_labels
@@ -169,9 +167,12 @@ def run_simulation(
     """
     refuse_registered(setting.spec, simulated=True)
     spec = with_base(with_local_weights(without_labels(setting.spec)))
-    parent = Parent.find(spec["retrain"]["model"]) if "retrain" in spec else None
+    parent = None
     of_parent: dict[str, Any] = {}
-    if parent is not None:
+    if "retrain" in spec:
+        from fog_sim.parent import Parent  # needs numpy, whose absence `_check_packages` explains
+
+        parent = Parent.find(spec["retrain"]["model"])
         spec["retrain"] = {**spec["retrain"], "model": parent.name}
         of_parent = {"weights": parent.weight_files, "inherited": parent.inputs}
     began, job = time.perf_counter(), job_from(spec, "the job")
@@ -181,6 +182,8 @@ def run_simulation(
     _check_code(job, setting.allow_models)
     _check_packages(job)
     on_start()
+    from foglearn.export_trials import ExportTrials  # needs numpy too
+
     trials = ExportTrials(job)
     try_export = try_export and not trials.has_passed()
     with contextlib.ExitStack() as opened:

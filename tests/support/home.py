@@ -14,7 +14,7 @@ import pytest
 def nobody_at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No configuration of whoever runs the tests."""
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    for name in [name for name in os.environ if name.startswith("FOGLEARN_")]:
+    for name in [name for name in os.environ if name.startswith("FOGLEARN_") and name != "FOGLEARN_TRY_EXPORT"]:
         monkeypatch.delenv(name)
 
 

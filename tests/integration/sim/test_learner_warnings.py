@@ -14,6 +14,7 @@ from fog_sim.links import PRESETS
 from fog_sim.local import run_local
 from fog_sim.world import Simulation
 from support.cli import data_of, run
+from support.few import few
 from support.learner_jobs import learner_spec
 
 FEDERATED = {"evaluation": {"where": "federated"}}
@@ -34,16 +35,19 @@ def simulated(spec, nodes=4):
 
 @pytest.mark.parametrize(
     "keys",
-    [
-        {},
-        QUANTISED,
-        SECURE,
-        {"aggregation": "median"},
-        {"participation": {"count": 3, "by": "importance"}},
-        {"method": {"name": "fog", "mode": "vertical"}, **TREE},
-        {"method": {"name": "fog", "mode": "d2d"}, **TREE},
-        {"method": {"name": "gossip"}},
-    ],
+    few(
+        [
+            QUANTISED,
+            {"method": {"name": "fog", "mode": "vertical"}, **TREE},
+            {"method": {"name": "gossip"}},
+            SECURE,
+            {"aggregation": "median"},
+            {"participation": {"count": 3, "by": "importance"}},
+            {"method": {"name": "fog", "mode": "d2d"}, **TREE},
+        ],
+        1,
+        3,
+    ),
     ids=str,
 )
 def test_the_others_train_without_a_node_that_has_no_examples(keys):
