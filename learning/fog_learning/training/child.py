@@ -39,7 +39,7 @@ from fog_learning.training.libraries import imported_libraries
 from fog_learning.training.metrics import as_numbers
 from fog_learning.training.pipe import Message
 from fog_learning.training.project_modules import ProjectModules, is_own_file
-from fog_learning.training.seeding import noise_uses_global_generators, protect_flower_noise, round_seed, seed_all, seed_from_secret
+from fog_learning.training.seeding import ImportDraws, noise_uses_global_generators, protect_flower_noise, round_seed, seed_all, seed_from_secret
 
 MOST_EXAMPLES: Final = 2**32 - 1
 LONGEST_TEXT: Final = 600
@@ -139,6 +139,7 @@ class Learners(Code):
         self._built: dict[tuple[int, bool], Learner] = {}
         self._weight_files = _RecordingPaths(setup["places"]["weight_files"])
         self._modules = ProjectModules("" if setup["flower"] else self.folder)  # Flower's own simulation shares them too
+        self._import_draws = ImportDraws()
         self._shapes: dict[str, tuple[int, ...]] | None = None
         """Of the initial weights of the first instance."""
 
@@ -245,7 +246,8 @@ class Learners(Code):
         self._modules.switch_to(key)
         if key not in self._built:
             try:
-                factory = self._factory()
+                with self._import_draws.repeated():
+                    factory = self._factory()
             except Exception:  # an import may register something that a library takes only once
                 if not self._modules.share():
                     raise

@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 import random
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 
 import numpy as np
@@ -20,6 +22,25 @@ FLOWER_NOISE: Final = ("flwr.supercore.differential_privacy", "flwr.common.diffe
 def round_seed(seed: int, slot: int, number: int) -> int:
     """Return the seed with which a slot trains in a round of a job with this seed."""
     return int.from_bytes(hashlib.blake2b(f"{seed}/{slot}/{number}".encode(), digest_size=4).digest(), "little")
+
+
+class ImportDraws:
+    """Lets each import of a project draw the random numbers that its first did, so that the copies agree on a random base or on made-up data."""
+
+    def __init__(self) -> None:
+        self._states = random.getstate(), np.random.get_state()
+        self._torch_seed: int | None = None
+
+    @contextmanager
+    def repeated(self) -> Iterator[None]:
+        """Wrap one import."""
+        random.setstate(self._states[0])
+        np.random.set_state(self._states[1])
+        if self._torch_seed is not None:
+            sys.modules["torch"].manual_seed(self._torch_seed)
+        yield
+        if self._torch_seed is None and "torch" in sys.modules:  # the first import has loaded torch, which seeds itself
+            self._torch_seed = sys.modules["torch"].initial_seed()
 
 
 def seed_all(seed: int) -> None:

@@ -148,6 +148,13 @@ def test_each_simulated_node_has_its_own_globals(tmp_path):
     assert run_local(job_from(script(tmp_path)), 4).weights["w"].tolist() == [16, 16]
 
 
+@pytest.mark.parametrize("draw", ["np.random.rand()", pytest.param("__import__('torch').rand(1).item()", marks=pytest.mark.slow)])
+def test_the_copies_of_a_module_draw_the_same_numbers(tmp_path, draw):
+    run_local(job_from(script(tmp_path, f"print({draw}, file=open('draws', 'a'), flush=True)")), 3)
+    first, *others = (tmp_path / "draws").read_text().split()
+    assert others == [first, first]
+
+
 def test_a_project_that_cannot_be_imported_twice_runs_with_a_warning(tmp_path):
     status = simulated(script(tmp_path, "assert not hasattr(np, 'registered'); np.registered = True"))
     assert status["state"] == "finished"

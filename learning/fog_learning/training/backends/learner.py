@@ -457,7 +457,7 @@ class LearnerBackend:
             self.close()
         else:
             self._call("forget", slot=slots[0])
-        for slot in slots:  # all before any trains, in case they share such globals
+        for slot in slots:
             self._describe(slot)
 
     def _inspect_central(self, alone: bool) -> None:
