@@ -314,6 +314,12 @@ def test_the_argmax_of_one_head_is_not_the_label_of_another():
     assert pushed(graph(ends, nodes)).signature.label is UNSET
 
 
+@pytest.mark.parametrize("batch", ["1", "B"])
+def test_a_transformer_with_time_first_gets_its_tokens_together(batch):
+    model = pushed(graph(f"(int64[T,{batch}] x) => (float[T,{batch}] y)", "scores = Cast<to=1>(x) y = Softmax<axis=0>(scores)"))
+    assert np.ravel(ask(model, np.ones((4, 1), np.int64)).output) == pytest.approx([0.25] * 4)
+
+
 def test_a_large_output_is_summarised_and_complete_in_json(tmp_path: Path):
     np.save(tmp_path / "rows.npy", np.arange(400, dtype="f4").reshape(1, 20, 20))
     found = served_answers(pushed(echo("20,20")), [str(tmp_path / "rows.npy")], "", 1.0)

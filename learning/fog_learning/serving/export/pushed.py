@@ -271,8 +271,9 @@ def _one_by_one(model: ModelProto, session: TrialSession, signature: Signature) 
     if firsts != {(-1,)}:
         return (1,) in firsts and firsts <= {(1,), (-1,)}
     operators = {node.op_type for node in all_nodes(model.graph.node)}
-    takes_tokens = any(spec.shape == (-1, -1) and "INT" in spec.datatype for spec in signature.inputs)  # a transformer may have time first
-    if (operators & _STEPPING or takes_tokens) and "DynamicQuantizeLinear" not in operators:
+    takes_tokens = any(spec.shape in ((-1, -1), (-1, 1)) and "INT" in spec.datatype for spec in signature.inputs)
+    is_transformer = takes_tokens and not operators.isdisjoint({"Softmax", "Attention"})  # its first axis is time if its rows affect each other
+    if (operators & _STEPPING or is_transformer) and "DynamicQuantizeLinear" not in operators:
         return False
     try:
         runs = {rows: session.run(drawn_inputs(session, rows, 0, signature.trial_length)) for rows in (1, 2)}

@@ -76,9 +76,9 @@ def _media_problem(tensor: InferTensor, signature: Signature) -> str:
     if not tensor.shape or not tensor.shape[0] or tensor.shape[1:] not in ((), (1,)):
         return f"input {tensor.name!r} has shape {list(tensor.shape)}; that of {kind} is [their number]"
     row_bytes = prod(spec.shape[1:]) * ITEM_BYTES[spec.datatype]
-    most = min(MOST_MEDIA, MAX_TENSOR_BYTES // row_bytes) if signature.batches or signature.lengths else 1
-    if tensor.shape[0] > most:
-        return f"the request has {tensor.shape[0]} {kind}, and the limit for this model is {most}; send fewer at a time"
+    limit = min(MOST_MEDIA, MAX_TENSOR_BYTES // row_bytes) if signature.batches or signature.lengths else 1
+    if tensor.shape[0] > limit:
+        return f"the request has {tensor.shape[0]} {kind}, and the limit for this model is {limit}; send fewer at a time"
     try:
         (unpacked_bytes if signature.takes_files else unpacked_texts)(tensor.data, tensor.shape[0])
     except ValueError as error:
