@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_common.program.child import environment
+from fog_common.system.child_process import environment
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.job_reader import job_from
 from fog_learning.training.backends.plain import PlainBackend

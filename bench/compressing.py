@@ -21,7 +21,7 @@ from fog_learning.compression.codecs.coding import decode, encode
 from fog_learning.compression.codecs.positions import write_positions
 from fog_learning.core.arrays import Array
 from fog_learning.core.costs.codec_sizes import size_of
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 
 BARS: Final[dict[str, tuple[str, float, str]]] = {
     "rice_ratio": ("at most", 1.05, "bits of random positions / their entropy, at the worst fraction"),

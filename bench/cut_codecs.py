@@ -11,7 +11,8 @@ from typing import Any, Final
 import msgspec
 import numpy as np
 
-from fog_common.wire.api.verbs import ReadJob
+from fog_common.wire.api.requests import ReadJob
+from fog_lab.papers.inference.early_exit_runs import LIMIT_S, ExitSetup
 from fog_learning.core.arrays import Array
 from fog_learning.core.costs.cut_codecs import CutCodec, cut_name
 from fog_learning.data import load_dataset
@@ -19,7 +20,6 @@ from fog_learning.job.compression import CodecChoice
 from fog_learning.serving.export.trial import TrialSession
 from fog_learning.serving.inference.segments import packed, unpacked
 from fog_sim.costs import torch_backend
-from fog_sim.experiments.early_exit_runs import LIMIT_S, ExitSetup
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation
 

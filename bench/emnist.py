@@ -14,8 +14,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from fog_sim.experiments.compression_runs import DENSE, CodecPair, LeanStar
-from fog_sim.experiments.distill_runs import Classroom
+from fog_lab.papers.compression.distill_runs import Classroom
+from fog_lab.papers.compression.runs import DENSE, CodecPair, LeanStar
 
 MODEL: Final = {"name": "mlp", "hidden": [128], "input_shape": [1, 28, 28], "classes": 62}
 SPLITS: Final[dict[str, dict[str, Any]]] = {"iid": {"kind": "iid"}, "dirichlet": {"kind": "dirichlet", "alpha": 0.3}}

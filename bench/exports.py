@@ -23,8 +23,8 @@ import torch
 import fog_learning
 from fog_common.errors import FogError
 from fog_common.files.store import load_file
-from fog_common.wire.api.verbs import ReadModel
-from fog_common.wire.serving import Precision
+from fog_common.wire.api.requests import ReadModel
+from fog_common.wire.serving.deployment import Precision
 from fog_learning.core.job_reader import load_job
 from fog_learning.data import load_dataset
 from fog_learning.job.sections import job_spec

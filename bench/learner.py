@@ -17,9 +17,9 @@ from typing import Any, Final
 
 import psutil
 
-from fog_common.program.child import environment
+from fog_common.system.child_process import environment
+from fog_common.wire.api.requests import SubmitJob
 from fog_common.wire.api.states import ENDED
-from fog_common.wire.api.verbs import SubmitJob
 from fogctl.jobfile import read_spec
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet

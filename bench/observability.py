@@ -29,10 +29,10 @@ from fog_common.bus.base import BusEvent, Connected, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.telemetry.metrics import NODE_GAUGES, USES, joules
 from fog_common.wire.api.states import CANCELLED, ENDED
-from fog_common.wire.messages import Announce, Heartbeat, Profile
-from fog_coordinator.api.exporter import Exporter
+from fog_common.wire.control.messages import Announce, Heartbeat, Profile
+from fog_coordinator.api.prometheus import Exporter
 from fog_coordinator.core import Core
-from fog_coordinator.shell.scrape import Look, LookAsked, Scrapes
+from fog_coordinator.shell.metrics_page import Look, LookAsked, Scrapes
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from foglearn.following import whole_status

@@ -22,8 +22,8 @@ import numpy as np
 
 from fog_common.errors import FogError
 from fog_common.wire.api.plans import PlanReport
-from fog_common.wire.api.verbs import ReadNode, SubmitJob
-from fog_coordinator.placement.planner import can_plan
+from fog_common.wire.api.requests import ReadNode, SubmitJob
+from fog_coordinator.planning.planner import can_plan
 from fog_learning.core.job_reader import load_job
 from fog_learning.job.sections import job_spec
 from fogctl.show.output import Output, write

@@ -18,9 +18,9 @@ import psutil
 
 from fog_common.bus.base import BrokerConfig, BusEvent, Received
 from fog_common.bus.mqtt import MqttBus
+from fog_lab.testbed.tls_fleet import TlsFleet
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from foglearn.fleet.tls_fleet import TlsFleet
 
 NODES: Final = 4
 ROUNDS: Final = 40

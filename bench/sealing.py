@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from fog_common.program.ports import HOST, free_port
+from fog_common.system.ports import HOST, free_port
+from fog_lab.testbed.tls_fleet import TlsFleet
 from foglearn.fleet.broker import Broker
 from foglearn.fleet.identities import Identities
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.fleet.tls_fleet import TlsFleet
 from foglearn.settings import Settings
 
 if TYPE_CHECKING:

@@ -25,7 +25,7 @@ from typing import Any, Final
 import numpy as np
 import psutil
 
-from fog_learning.data.sklearn_sets import load_digits
+from fog_learning.data.array_files.sklearn_sets import load_digits
 from fog_sim.costs import OpenBackend, standin_backend, torch_backend
 from fog_sim.links import Fleet, LinkModel
 from fog_sim.world import Simulation

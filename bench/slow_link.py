@@ -25,8 +25,8 @@ from fog_common.bus.mqtt import MqttBus
 from fog_common.transfer import frames
 from fog_common.wire import topics
 from fogctl.show.output import listing, write
+from foglearn.demo.bad_network import Proxy
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from foglearn.fleet.proxy import Proxy
 
 NODES: Final = 4
 RATE: Final = 100_000.0

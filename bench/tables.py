@@ -18,7 +18,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
-from fog_learning.data.table_reader.source import MOST_BYTES
+from fog_learning.data.tables.reader.source import MOST_BYTES
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 FEATURES: Final = 12

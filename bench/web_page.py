@@ -18,7 +18,7 @@ import psutil
 from bench.scale.agents import JOB, job_file
 from bench.scale.live import PATIENCE_S, LiveFleet, live_fleet
 from fog_common.errors import ConfigError
-from fog_common.wire.api.verbs import Body, Question, ReadJob, SubmitJob
+from fog_common.wire.api.requests import Body, Question, ReadJob, SubmitJob
 from fogctl.web.app import POLL_S, STATIC
 from fogctl.web.gateway import ClientPool
 from fogctl.web.operations import About

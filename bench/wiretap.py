@@ -5,9 +5,9 @@ from __future__ import annotations
 from contextlib import suppress
 
 from fog_common.errors import WireError
-from fog_common.wire import messages
-from fog_common.wire.heartbeat_delta import expanded
-from fog_common.wire.messages import Heartbeat, HeartbeatDelta
+from fog_common.wire.control import messages
+from fog_common.wire.control.heartbeat_delta import expanded
+from fog_common.wire.control.messages import Heartbeat, HeartbeatDelta
 
 
 class Wiretap:

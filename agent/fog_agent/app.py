@@ -16,24 +16,25 @@ from typing import Any, NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from fog_agent.config import AgentConfig, datasets, read_config, state_dir
-from fog_agent.core import AgentCore
-from fog_agent.daemon import Daemon, Item
-from fog_agent.exchange import AgentExchange
-from fog_agent.identity.renewer import renewable
-from fog_agent.node import contents, ledgers, probes
-from fog_agent.node.gauges import Gauges
-from fog_agent.node.state import StateDir
-from fog_agent.process.workers import Workers
-from fog_agent.supervisor import AgentLimits
+from fog_agent.daemon.certificate.renewer import renewable
+from fog_agent.daemon.core import AgentCore
+from fog_agent.daemon.exchange import AgentExchange
+from fog_agent.daemon.node import contents, ledgers
+from fog_agent.daemon.node.gauges import Gauges
+from fog_agent.daemon.node.state import StateDir
+from fog_agent.daemon.process.workers import Workers
+from fog_agent.daemon.service import Daemon, Item
+from fog_agent.daemon.supervisor import AgentLimits
+from fog_agent.shared import hardware_probes
+from fog_agent.shared.config import AgentConfig, datasets, read_config, state_dir
+from fog_common.cli import error_exit, json_envelope, standard_streams
+from fog_common.compat.version import version
 from fog_common.errors import ConfigError, FogError
-from fog_common.program import envelope, guard, streams
-from fog_common.program.errand import PROMPT_S
-from fog_common.program.inbox import Inbox, stop_on_signals
-from fog_common.program.logs import log_to_stderr
-from fog_common.program.version import version
+from fog_common.system.guarded_calls import PROMPT_S
+from fog_common.system.inbox import Inbox, stop_on_signals
+from fog_common.system.logs import log_to_stderr
 from fog_common.wire import topics
-from fog_common.wire.messages import Profile
+from fog_common.wire.control.messages import Profile
 
 log = logging.getLogger(__name__)
 
@@ -57,7 +58,7 @@ def run(config: AgentConfig, doubts: Sequence[str] = (), blank: Sequence[str] = 
     gauges = Gauges.of(config, state.folder, PROMPT_S)
 
     def measure() -> Profile:
-        return probes.profile(config, state.folder, sets, gauges.meter.source, battery=gauges.battery())
+        return hardware_probes.profile(config, state.folder, sets, gauges.meter.source, battery=gauges.battery())
 
     nonce = secrets.token_hex(6)
     limits = AgentLimits(
@@ -88,7 +89,7 @@ def run(config: AgentConfig, doubts: Sequence[str] = (), blank: Sequence[str] = 
         core.on_warning("configuration", f"{text}: {', '.join(blank)}", time.monotonic())
     exchange = AgentExchange(config.fleet, core)
     if config.metrics_port:
-        from fog_agent.scrape import serve
+        from fog_agent.daemon.metrics_page import serve
 
         serve(config, core)
     daemon = Daemon(
@@ -109,7 +110,7 @@ def run(config: AgentConfig, doubts: Sequence[str] = (), blank: Sequence[str] = 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Exit codes: 0 ok, 1 a fault of the agent, 2 bad configuration or command line, 3 broker not reachable, 4 the state folder is in use."""
-    streams.complete()
+    standard_streams.complete()
     given = sys.argv[1:] if argv is None else list(argv)
     try:
         arguments = _parser().parse_args(given)
@@ -118,7 +119,7 @@ def main(argv: Sequence[str] | None = None) -> int:
                 config, blank = read_config(arguments.config)
             return run(config, [*(str(warning.message) for warning in caught), *blank.values()], list(blank))
         if arguments.command == "check":
-            from fog_agent.check import check
+            from fog_agent.commands.check import check
 
             config, blank = read_config(arguments.config)
             return check(config, as_json=arguments.json, questions=list(blank.values()))
@@ -128,15 +129,15 @@ def main(argv: Sequence[str] | None = None) -> int:
             return _capture(arguments)
         if arguments.command == "join":
             return _join(arguments)
-        from fog_agent.install import install
+        from fog_agent.commands.install import install
 
         return install(arguments.config, prefix=arguments.prefix, start=not arguments.no_start, show=arguments.print)
     except Exception as error:
-        return guard.failed(error, given, "fog-agent", "fog-agent")
+        return error_exit.failed(error, given, "fog-agent", "fog-agent")
 
 
 def _service_config(arguments: argparse.Namespace) -> AgentConfig:
-    from fog_common.program.units import ETC
+    from fog_common.system.systemd_units import ETC
 
     config = read_config(arguments.config)[0]
     if not config.state_dir and arguments.config.resolve() == Path("/") / ETC / "agent.yaml":
@@ -145,11 +146,11 @@ def _service_config(arguments: argparse.Namespace) -> AgentConfig:
 
 
 def _capture(arguments: argparse.Namespace) -> int:
-    from fog_agent.monitor.command import run_capture
+    from fog_agent.commands.capture import run_capture
 
     data, lines = run_capture(state_dir(_service_config(arguments)), arguments)
     with contextlib.suppress(BrokenPipeError):  # as behind `| head`
-        print(envelope.ok(msgspec.to_builtins(data)) if arguments.json else "\n".join(lines))  # noqa: T201
+        print(json_envelope.ok(msgspec.to_builtins(data)) if arguments.json else "\n".join(lines))  # noqa: T201
     return 0
 
 
@@ -160,15 +161,15 @@ def _ledger(arguments: argparse.Namespace) -> int:
     if problems := [state.problem for state in states if state.problem]:
         raise ConfigError("; ".join(problems))
     lines = [f"privacy ledgers in {state_dir(config) / 'ledgers'}:", *([f"  {state.text}" for state in states] or ["  none"])]
-    print(envelope.ok({"ledgers": msgspec.to_builtins(states)}) if arguments.json else "\n".join(lines))  # noqa: T201
+    print(json_envelope.ok({"ledgers": msgspec.to_builtins(states)}) if arguments.json else "\n".join(lines))  # noqa: T201
     return 0
 
 
 def _join(arguments: argparse.Namespace) -> int:
-    from fog_agent import install
-    from fog_agent.identity.join import join
+    from fog_agent.commands import install
+    from fog_agent.commands.join import join
     from fog_common.identity.invitation import invitation_in
-    from fog_common.program.units import ETC
+    from fog_common.system.systemd_units import ETC
 
     path, prefix = arguments.config or arguments.prefix / ETC / "agent.yaml", arguments.prefix
     invitation = invitation_in(sys.stdin.readline() if arguments.line == "-" else arguments.line)

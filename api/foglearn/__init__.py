@@ -8,7 +8,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
-from fog_common import deprecation
+from fog_common.compat import deprecation
 
 if TYPE_CHECKING:
     from fog_common.errors import ConfigError as ConfigError
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from fog_learning.training.local_loop import SupervisedLearner as SupervisedLearner
     from fog_learning.training.metrics import Count as Count
     from fog_learning.training.metrics import class_counts as class_counts
-    from fog_learning.training.torch_learner import TorchLearner as TorchLearner
+    from fog_learning.training.torch_learner.learner import TorchLearner as TorchLearner
     from foglearn.bundled import write_examples as write_examples
     from foglearn.connection import Fleet as Fleet
     from foglearn.connection import connect as connect
@@ -77,7 +77,7 @@ _HOMES: Final = {
     "fog_learning.training.learner": ("Arrays", "Context", "Learner", "Round"),
     "fog_learning.training.metrics": ("Count", "class_counts"),
     "fog_learning.training.local_loop": ("SupervisedLearner",),
-    "fog_learning.training.torch_learner": ("TorchLearner",),
+    "fog_learning.training.torch_learner.learner": ("TorchLearner",),
     "foglearn.bundled": ("write_examples",),
     "foglearn.connection": ("Fleet", "connect", "local_fleet"),
     "foglearn.jobs": ("Job",),

@@ -20,17 +20,18 @@ from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.bus.base import Bus, BusEvent, Connected, Disconnected, OnEvent, Received
+from fog_common.compat.version import VERSION
 from fog_common.errors import ConfigError, FogError, JobFailed, Refused, TimedOut, TooLarge, Unreachable, WireError
 from fog_common.identity.calls import opened_reply, signed_request
 from fog_common.identity.roles import Holder, Keys
 from fog_common.ids import CLOUD_SITE, COORDINATOR
-from fog_common.program.version import VERSION
-from fog_common.wire import messages, topics
-from fog_common.wire.api.shown import shown
-from fog_common.wire.api.verbs import QUESTIONS, Body, Ping, Question
-from fog_common.wire.messages import Reply, Request
-from fog_common.wire.parts import ControlCodec
-from fog_common.wire.proofs import CoordinatorStamp
+from fog_common.wire import topics
+from fog_common.wire.api.json_form import shown
+from fog_common.wire.api.requests import QUESTIONS, Body, Ping, Question
+from fog_common.wire.control import messages
+from fog_common.wire.control.fragments import ControlCodec
+from fog_common.wire.control.messages import Reply, Request
+from fog_common.wire.security.signatures import CoordinatorStamp
 from fog_common.wire.text import printable
 from fog_common.wire.versions import SEALS_SINCE
 from foglearn.settings import Settings

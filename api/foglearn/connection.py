@@ -20,8 +20,8 @@ from fog_common.wire.api.data_stats import DataStats
 from fog_common.wire.api.fleet import NodeSummary
 from fog_common.wire.api.loops import LoopStatus
 from fog_common.wire.api.plans import DryRun
-from fog_common.wire.api.verbs import ListJobs, ListNodes, Ping, ReadLoops, StopLoop
-from fog_common.wire.data_stats import MIN_ROWS
+from fog_common.wire.api.requests import ListJobs, ListNodes, Ping, ReadLoops, StopLoop
+from fog_common.wire.data.data_stats import MIN_ROWS
 from fog_learning.core.registry import METHODS
 from foglearn import submission
 from foglearn.client import Client

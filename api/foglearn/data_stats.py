@@ -16,9 +16,9 @@ from fog_common.errors import ConfigError, WireError
 from fog_common.identity.parcels import packed, unpacked
 from fog_common.identity.roles import Holder
 from fog_common.wire.api.data_stats import DataStats, RelayedStats
-from fog_common.wire.api.verbs import ListNodes, ReadDataStats
-from fog_common.wire.data_stats import LEAST_COUNT, MIN_ROWS, NodeFigures, StatsAsk
-from fog_common.wire.proofs import SealedParcel
+from fog_common.wire.api.requests import ListNodes, ReadDataStats
+from fog_common.wire.data.data_stats import LEAST_COUNT, MIN_ROWS, NodeFigures, StatsAsk
+from fog_common.wire.security.signatures import SealedParcel
 from fog_common.wire.text import listed, printable
 from fog_learning.data.stats.findings import Remark, report
 from fog_learning.data.stats.pooling import bin_limits

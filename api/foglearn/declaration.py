@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.models import Pushed
-from fog_common.wire.api.verbs import ReadModel
+from fog_common.wire.api.requests import ReadModel
 
 if TYPE_CHECKING:
     from foglearn.client import Client

@@ -10,10 +10,10 @@ import msgspec
 from blake3 import blake3
 from msgspec import UNSET
 
+from fog_common.compat.version import VERSION
 from fog_common.errors import ConfigError
-from fog_common.program.version import VERSION
 from fog_learning.job.sections import JobFile
-from fog_learning.training.export_trial import is_enabled
+from fog_learning.training.process.export_trial import is_enabled
 from fog_sim.runs.store import cache_folder
 from foglearn.projects import project_files
 

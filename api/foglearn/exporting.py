@@ -12,9 +12,9 @@ from msgspec import UNSET
 from fog_common.errors import ConfigError, JobFailed, Refused, TimedOut
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.models import ModelVersion
+from fog_common.wire.api.requests import ListNodes, PlanJob, ReadJob, ReadModel, SubmitJob
 from fog_common.wire.api.states import ENDED, FINISHED, ONLINE
-from fog_common.wire.api.verbs import ListNodes, PlanJob, ReadJob, ReadModel, SubmitJob
-from fog_common.wire.serving import Precision
+from fog_common.wire.serving.deployment import Precision
 from fog_common.wire.text import gist, printable
 from fog_learning.core.job_reader import job_from
 from fog_learning.job.export import EXPORT, export_file

@@ -18,12 +18,12 @@ from fog_common.files.folder import FileFolder
 from fog_common.files.sealed import PieceOpener, PieceSeal, PieceTerms
 from fog_common.files.sending import PieceSender
 from fog_common.files.store import FileStore
-from fog_common.program.sizes import check_size
+from fog_common.system.bounded_reads import check_size
 from fog_common.wire import topics
 from fog_common.wire.api.files import MOST_FILE_BYTES, MOST_ONNX_BYTES
-from fog_common.wire.api.verbs import OpenFile, PutFile, ReadUpload
-from fog_common.wire.pieces import PieceLack
-from fog_common.wire.serving import StoredFile
+from fog_common.wire.api.requests import OpenFile, PutFile, ReadUpload
+from fog_common.wire.files.chunks import PieceLack
+from fog_common.wire.serving.deployment import StoredFile
 from foglearn.client import Client
 
 STALL_S: Final = 60.0

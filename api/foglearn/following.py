@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, JobFailed, Refused, TimedOut, Unreachable
 from fog_common.wire.api.jobs import JobStatus
+from fog_common.wire.api.requests import Body, Question, ReadJob
 from fog_common.wire.api.serving import ServingShown
 from fog_common.wire.api.states import CANCELLED, ENDED, FINISHED, PREPARING, QUEUED
-from fog_common.wire.api.verbs import Body, Question, ReadJob
 from fog_common.wire.text import by_text
 
 POLL_S: Final = 0.5

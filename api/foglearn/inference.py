@@ -15,16 +15,16 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, FogError, JobFailed, Refused, TimedOut, Unreachable
 from fog_common.ids import CLOUD_SITE
-from fog_common.runtime.sessions import HEAD, in_session
+from fog_common.runtime.delivery.ingress_sessions import HEAD, in_session
 from fog_common.sealing.grants import USER_WRAPPING
 from fog_common.sealing.sealer import UNKNOWN_KEY, FrameKey, Sealer
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.transfer.endpoint import Address, Arrived, Content, Endpoint, LetterRefused, PublishFrame, TransferLimits
 from fog_common.wire import topics
 from fog_common.wire.api.inference import InferenceRoute, InferenceTarget
-from fog_common.wire.api.verbs import OpenInference
-from fog_common.wire.parts import smallest
-from fog_common.wire.serving import Signature
+from fog_common.wire.api.requests import OpenInference
+from fog_common.wire.control.fragments import smallest
+from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import printable
 from fog_common.wire.types import LARGEST
 from fog_learning.serving.inference.checks import data_problem
@@ -175,7 +175,7 @@ class InferenceClient:
 
 
 class _Call:
-    """One request to one node (fog_common.runtime.sessions)."""
+    """One request to one node (fog_common.runtime.delivery.ingress_sessions)."""
 
     def __init__(self, client: Client, target: InferenceTarget, request: InferRequest, now: float, number: int, sealer: Sealer | None) -> None:
         """number: higher than that of any earlier call of this process."""

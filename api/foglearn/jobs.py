@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Literal, Self
 
 from fog_common.wire.api.jobs import JobStatus
-from fog_common.wire.api.verbs import CancelJob, PauseJob, ResumeJob, StopJob
+from fog_common.wire.api.requests import CancelJob, PauseJob, ResumeJob, StopJob
 from foglearn.client import Client
 from foglearn.following import brief, checked_end, follow, until_answering, until_ended, with_rounds
 from foglearn.history import Progress, Record, Reporter, records

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_common.wire.serving import Signature
+from fog_common.wire.serving.deployment import Signature
 from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.checks import FILE_STARTS, ITEM_BYTES, MOST_MEDIA
 from fog_learning.serving.inference.media import file_rows

@@ -44,17 +44,17 @@ from fog_common.runtime.machine import (
 )
 from fog_learning.core.backend import OpResult
 from fog_learning.core.costs.demands import Demands, Phase
-from fog_learning.core.ledger import Ledger
 from fog_learning.core.method import LOSS, RATING, Headline, Method, Role
 from fog_learning.core.op import Op, Work
-from fog_learning.job.idle import Idle
+from fog_learning.core.round_log import Ledger
+from fog_learning.job.ineffective_keys import Idle
 from fog_learning.job.sections import Evaluation, JobFile
 from fog_learning.models import ModelSpec
 
 if TYPE_CHECKING:
     from fog_learning.core.arrays import Arrays as Arrays  # noqa: PLC0414
     from fog_learning.core.torch_weights import Weights as Weights  # noqa: PLC0414
-    from fog_learning.data.streams import stream as stream  # noqa: PLC0414
+    from fog_learning.data.random_streams import stream as stream  # noqa: PLC0414
 
 __all__ = [
     "LOSS",
@@ -106,7 +106,7 @@ __all__ = [
     "Work",
 ]
 
-_FOR_OPS: Final = {"Arrays": "fog_learning.core.arrays", "Weights": "fog_learning.core.torch_weights", "stream": "fog_learning.data.streams"}
+_FOR_OPS: Final = {"Arrays": "fog_learning.core.arrays", "Weights": "fog_learning.core.torch_weights", "stream": "fog_learning.data.random_streams"}
 
 if not TYPE_CHECKING:  # a type checker would take every misspelt name for Any
 

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import numpy as np
 
 from fog_common.errors import ConfigError, WireError
-from fog_common.wire.serving import ServedColumn, Signature, TensorSpec
-from fog_learning.data.served_columns import cells, column_inputs, fits, inputs_are_columns, is_by_name, lacking_columns, some_names
+from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
+from fog_learning.data.requests.served_columns import cells, column_inputs, fits, inputs_are_columns, is_by_name, lacking_columns, some_names
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array, values_problem
 from fog_learning.serving.inference.checks import DTYPES, HOW_TO_DECLARE
 from fog_learning.serving.inference.messages import InferAnswer, InferTensor

@@ -13,9 +13,9 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.wire.api.verbs import ReadModel
-from fog_common.wire.media import ImageInput
-from fog_common.wire.serving import StoredFile
+from fog_common.wire.api.requests import ReadModel
+from fog_common.wire.data.media import ImageInput
+from fog_common.wire.serving.deployment import StoredFile
 from fog_learning.job.images import ImageSection
 from fog_learning.job.pretrained import PinnedBase, is_pretrained, pretrained_of
 from fog_learning.models.pretrained.base_file import base_cache, holds, read_description

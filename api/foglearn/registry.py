@@ -18,18 +18,18 @@ from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.config import suggest
+from fog_common.crypto.code_signing import signed
 from fog_common.errors import ConfigError, TooLarge, WireError
 from fog_common.files.project import unpack
 from fog_common.files.store import stored_file
 from fog_common.ids import checked_id, is_id
-from fog_common.signing import signed
 from fog_common.wire import tensors
 from fog_common.wire.api.models import ModelRow, ModelTagged, ModelVersion, Pushed
-from fog_common.wire.api.verbs import ListModels, PushModel, PushModule, PushWeights, ReadModel, ReadPush, RemoveModel, TagModel
-from fog_common.wire.inputs import Scale
-from fog_common.wire.modules import FACTORY, MAX_MODULE_BYTES, ShippedModule
-from fog_common.wire.projects import pinned_project
-from fog_common.wire.serving import Export, Precision
+from fog_common.wire.api.requests import ListModels, PushModel, PushModule, PushWeights, ReadModel, ReadPush, RemoveModel, TagModel
+from fog_common.wire.data.inputs import Scale
+from fog_common.wire.files.modules import FACTORY, MAX_MODULE_BYTES, ShippedModule
+from fog_common.wire.files.projects import pinned_project
+from fog_common.wire.serving.deployment import Export, Precision
 from foglearn.client import Client
 from foglearn.declaration import Declaration
 from foglearn.files import check_upload, download, upload

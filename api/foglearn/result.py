@@ -14,16 +14,16 @@ from typing import Any
 import msgspec
 
 from fog_common.buffers import is_large, map_file, pieces
+from fog_common.compat.formats import FORMAT
 from fog_common.errors import ConfigError, WireError
 from fog_common.files.folder import FileFolder
+from fog_common.files.spill import spare_disk_bytes
 from fog_common.files.store import MemoryFiles
-from fog_common.formats import FORMAT
-from fog_common.program.spill import spare_disk_bytes
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import JobResult, ModelCard
-from fog_common.wire.api.shown import shown
-from fog_common.wire.api.verbs import FetchResult, OpenFile
-from fog_common.wire.own_models import LACKS
+from fog_common.wire.api.json_form import shown
+from fog_common.wire.api.requests import FetchResult, OpenFile
+from fog_common.wire.control.personalised_models import LACKS
 from fog_learning import load
 from foglearn.client import Client
 from foglearn.files import fetch_into

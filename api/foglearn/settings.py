@@ -9,13 +9,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common import config
+from fog_common.bus.address import address
 from fog_common.bus.base import BrokerConfig
 from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.files import located
 from fog_common.ids import Id, checked_id
-from fog_common.program.broker import address
-from fog_common.program.sizes import MOST_SECRET_BYTES, read_text
+from fog_common.system.bounded_reads import MOST_SECRET_BYTES, read_text
 
 
 class Settings(Struct, frozen=True, forbid_unknown_fields=True):

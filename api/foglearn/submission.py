@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from fog_common.errors import FogError
 from fog_common.wire.api.models import split_reference
-from fog_common.wire.api.verbs import PlanJob, ReadJob, SubmitJob
+from fog_common.wire.api.requests import PlanJob, ReadJob, SubmitJob
 from foglearn.projects import Note, ship
 
 if TYPE_CHECKING:

@@ -22,8 +22,8 @@ from msgspec.structs import replace
 from fog_common import config
 from fog_common.errors import ConfigError, JobFailed, Refused, TimedOut
 from fog_common.wire.api.jobs import Figure, JobStatus
+from fog_common.wire.api.requests import FetchResult, ListJobs, ReadJob
 from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, FINISHED
-from fog_common.wire.api.verbs import FetchResult, ListJobs, ReadJob
 from fog_learning.core.registry import METHODS
 from fog_learning.data import places
 from fog_sim.links import fleet

@@ -9,12 +9,12 @@ from typing import Any, Final
 import numpy as np
 
 from bench.attacks.mutation import flipped
+from fog_lab.campaigns.chaos import CODED, JOB
+from fog_lab.campaigns.vectors import BUFFER, VectorBook
 from fog_learning.core.arrays import CODE, Arrays
 from fog_learning.core.backend import OpResult
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
-from fog_sim.campaign.chaos import CODED, JOB
-from fog_sim.campaign.vectors import BUFFER, VectorBook
 from fog_sim.costs import Costs, nominal_costs
 from fog_sim.world import Simulation
 

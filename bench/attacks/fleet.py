@@ -16,8 +16,8 @@ import psutil
 import yaml
 
 from bench.attacks.someone import Someone
-from fog_common.program.child import environment
-from fog_common.program.ports import free_port
+from fog_common.system.child_process import environment
+from fog_common.system.ports import free_port
 from foglearn.client import Client
 from foglearn.fleet import mosquitto
 from foglearn.fleet.broker import Broker

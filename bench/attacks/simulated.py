@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from bench.attacks.corpus import Corpus, as_sender
 from bench.attacks.mutation import mutated
-from fog_sim.campaign.chaos import SLOW, STAR
+from fog_lab.campaigns.chaos import SLOW, STAR
 from fog_sim.costs import Costs, nominal_costs
 from fog_sim.lane import Port
 from fog_sim.network import Connection

@@ -18,8 +18,8 @@ import psutil
 from fog_common.errors import FogError, Refused, Unreachable
 from fog_sim.faults import CLOCK_S, SLOW_LATENCY_S, SLOW_RATE_BYTES_S, Fault
 from foglearn.client import Client
+from foglearn.demo.bad_network import Proxy, ProxyLink
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from foglearn.fleet.proxy import Proxy, ProxyLink
 
 log = logging.getLogger(__name__)
 

@@ -21,8 +21,8 @@ from bench.scale.swarm import Swarm
 from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.wire import topics
+from fog_lab.testbed.tls_fleet import TlsFleet
 from foglearn.fleet.local_fleet import allow_files
-from foglearn.fleet.tls_fleet import TlsFleet
 
 WINDOW: Final = 16
 

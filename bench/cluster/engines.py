@@ -20,7 +20,7 @@ from typing import Any, Final
 import psutil
 
 from fog_common.errors import FogError
-from fog_common.program.ports import free_port
+from fog_common.system.ports import free_port
 from fog_coordinator.shell.config import StoreConfig
 from fog_coordinator.shell.journal import count_rows
 from fog_coordinator.shell.object_store import open_store

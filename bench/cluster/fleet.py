@@ -16,14 +16,14 @@ import foglearn
 from bench.cluster import engines
 from bench.cluster.engines import wait_until
 from fog_common.ids import CLOUD_SITE, COORDINATOR
-from fog_common.program.ports import free_port
+from fog_common.system.ports import free_port
 from fog_common.wire.api.fleet import Pong
-from fog_common.wire.api.verbs import Ping
+from fog_common.wire.api.requests import Ping
 from fog_coordinator.shell.config import StoreConfig
+from fog_lab.testbed.tls_fleet import TlsFleet
 from foglearn.fleet import broker_folder
 from foglearn.fleet.broker_folder import Member
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from foglearn.fleet.tls_fleet import TlsFleet
 from foglearn.keys import write_new_key
 
 COORDINATORS: Final = ("first", "second")

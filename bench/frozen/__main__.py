@@ -20,8 +20,8 @@ import psutil
 from msgspec import Struct
 
 from fog_common.errors import FogError
+from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.api.states import ENDED, FINISHED
-from fog_common.wire.api.verbs import ReadJob
 from fog_learning.core.job_reader import load_job
 from fog_learning.job.sections import job_spec
 from foglearn.client import Client

@@ -19,7 +19,7 @@ from bench.large.trial import SERVER
 from bench.rounds import JOB
 from bench.sealing import bare_broker
 from fog_common.errors import FogError
-from fog_coordinator.placement import planner
+from fog_coordinator.planning import planner
 from fog_learning.core.job_reader import job_from
 
 BARS: Final[dict[str, tuple[str, float, str]]] = {
@@ -56,7 +56,7 @@ def job(millions: float, rounds: int) -> dict[str, Any]:
 
 def run(millions: float, rounds: int, nodes: int = 2, tree: Path = ROOT) -> Trial:
     sys.stderr.write(f"{millions:g} M parameters on {nodes} nodes{'' if tree == ROOT else f', at {REFERENCE}'}\n")
-    path = os.pathsep.join(str(tree / folder) for folder in ("common", "learning", "agent", "coordinator", "sim", "api", "fogctl"))
+    path = os.pathsep.join(str(tree / folder) for folder in ("common", "learning", "agent", "coordinator", "sim", "api", "lab", "fogctl"))
     command = [sys.executable, "-P", "-W", "ignore", trial.__file__, str(nodes), json.dumps(job(millions, rounds))]
     for _ in range(2):
         ended = subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, cwd=tempfile.gettempdir(), stdout=subprocess.PIPE, check=False)

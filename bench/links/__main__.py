@@ -21,7 +21,7 @@ from bench.links.row import Row, table
 from bench.links.scenarios import RESULT, SCENARIOS
 from bench.peers import network
 from bench.peers.table import with_table
-from fog_common.program.logs import last_lines
+from fog_common.system.logs import last_lines
 
 PAGE: Final = "docs/results/links.md"
 LIMIT_S: Final = 1800.0

@@ -20,8 +20,8 @@ from bench.peers.deployment import SERVER, Deployment, Failed
 from bench.peers.network import SERVER_ADDRESS, listens
 from bench.peers.systems.foglearn import AS_USER, OPERATOR
 from fog_common.errors import Unreachable
+from fog_common.wire.api.requests import ListNodes
 from fog_common.wire.api.states import ONLINE
-from fog_common.wire.api.verbs import ListNodes
 from foglearn.client import Client
 from foglearn.connection import Fleet
 from foglearn.fleet.broker import find_mosquitto

@@ -17,8 +17,8 @@ from bench.links.row import Row, missed
 from bench.links.traffic import Traffic
 from bench.peers.deployment import Failed
 from fog_common.wire.api.jobs import RoundShown
+from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.api.states import ENDED
-from fog_common.wire.api.verbs import ReadJob
 
 JOB: Final = "bench"
 MIN_RATE_SHARE: Final = 0.85

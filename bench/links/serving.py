@@ -16,7 +16,7 @@ from bench.links.link import LTE, MONTH_S
 from bench.links.row import Row, missed
 from bench.links.shaper import inside
 from fog_common.errors import TimedOut
-from fog_common.wire.api.verbs import ReadNode
+from fog_common.wire.api.requests import ReadNode
 
 MODEL: Final = "digits"
 SETTLE_S: Final = 60.0

@@ -8,10 +8,10 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_learning.job.drift import Drift
-from fog_learning.serving.drift import DriftDetector, features_of
+from fog_learning.job.drift_settings import Drift
+from fog_learning.serving.drift_statistics import DriftDetector, features_of
+from foglearn.demo.retraining_loop import ShiftScenario, capturing, demo_data, shifted
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.fleet.loop_demo import ShiftScenario, capturing, demo_data, shifted
 from foglearn.following import brief
 
 REFERENCES: Final = 20

@@ -16,11 +16,11 @@ from typing import Any, Final
 import numpy as np
 
 from bench.cluster.engines import wait_until
-from fog_common.program.ports import free_port
+from fog_common.system.ports import free_port
 from fog_common.wire.api.loops import UNDER_WAY
-from fog_common.wire.api.verbs import ListJobs, ListModels, ReadJob, ReadLoops, ReadRollout
+from fog_common.wire.api.requests import ListJobs, ListModels, ReadJob, ReadLoops, ReadRollout
+from foglearn.demo.retraining_loop import LABELS, ShiftScenario, capturing, demo_data
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from foglearn.fleet.loop_demo import LABELS, ShiftScenario, capturing, demo_data
 from foglearn.following import insist
 
 VICTIMS: Final = ("coordinator", "broker", "agent", "workers", "root")

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from fog_common.wire.api.verbs import StopJob
+from fog_common.wire.api.requests import StopJob
+from foglearn.demo.retraining_loop import LABELS, ShiftScenario, capturing, demo_data
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.fleet.loop_demo import LABELS, ShiftScenario, capturing, demo_data
 
 NODES: Final = 10
 SEEDS: Final = 10

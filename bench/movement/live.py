@@ -16,12 +16,12 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from fog_common.wire.api.requests import ReadNode, SubmitJob
 from fog_common.wire.api.row_movement import RowCosts, RowsMoved
-from fog_common.wire.api.verbs import ReadNode, SubmitJob
 from fogctl.show.output import aligned
 from foglearn.client import Client
+from foglearn.demo.unequal_fleet import WORDS, UnequalFleet
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.fleet.unequal import WORDS, UnequalFleet
 from foglearn.following import checked_end, until_ended, whole_status
 
 NODES: Final = 4

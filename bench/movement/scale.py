@@ -6,8 +6,8 @@ import math
 from collections.abc import Sequence
 from typing import Any, Final
 
+from fog_lab.papers.network_aware.solvers import CLOSE, INTERVALS, alone
 from fog_learning.protocols.offload.movement.problem import ErrorCost
-from fog_sim.experiments.naware_solvers import CLOSE, INTERVALS, alone
 
 BARS: Final[dict[str, tuple[str, float, str]]] = {
     "plan_linear_s": ("at most", 3.0, "plan for 100 nodes x 100 intervals, linear error cost, CPU s with building"),

@@ -11,7 +11,7 @@ from typing import Final
 
 import psutil
 
-from fog_common.program.logs import last_lines
+from fog_common.system.logs import last_lines
 
 SERVER: Final = "server"
 """The machine of everything but the nodes."""

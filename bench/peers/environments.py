@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.peers.deployment import Failed
-from fog_common.program.logs import last_lines
+from fog_common.system.logs import last_lines
 
 INSTALL_S: Final = 1800.0
 

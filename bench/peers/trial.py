@@ -25,7 +25,7 @@ from bench.peers.parts import PARTS
 from bench.peers.results import Result
 from bench.peers.systems import SYSTEMS
 from bench.peers.systems.base import System
-from fog_common.program.logs import last_lines
+from fog_common.system.logs import last_lines
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 TRIAL_S: Final = 1800.0

@@ -86,14 +86,14 @@ def _our_sum(nodes: int, gone: int) -> dict[str, float]:
 
     from fog_agent.worker.log_folder import LogFolder
     from fog_common.identity.keyring import Keyring
-    from fog_common.program.heap import keep_freed_memory
+    from fog_common.system.heap import keep_freed_memory
+    from fog_lab.testbed.secure_sum import HEAD, SecureSum
     from fog_learning.core.arrays import Arrays
     from fog_learning.privacy.secrets import NodeSecrets
     from fog_learning.protocols.secure.channel import Opened
     from fog_learning.protocols.secure.messages import MaskRequest, Scale
     from fog_learning.protocols.secure.ops.encoding import Encoding
     from fog_learning.protocols.secure.ops.masks import GroupKeys
-    from fog_sim.secure_sum import HEAD, SecureSum
     from foglearn.fleet.identities import Identities
 
     keep_freed_memory()  # as a worker does
@@ -121,7 +121,7 @@ def _our_sum(nodes: int, gone: int) -> dict[str, float]:
 
 
 def sent_up() -> dict[str, dict[str, Any]]:
-    from fog_sim.experiments.backend import on_cpu
+    from fog_lab.papers.backend import on_cpu
     from fog_sim.links import PRESETS
     from fog_sim.world import Simulation
 
@@ -136,7 +136,7 @@ def sent_up() -> dict[str, dict[str, Any]]:
 def live_round() -> dict[str, dict[str, Any]]:
     from bench.rounds import JOB, NODES
     from bench.roundtime import running
-    from foglearn.fleet.tls_fleet import TlsFleet
+    from fog_lab.testbed.tls_fleet import TlsFleet
 
     walls: dict[bool, list[float]] = {True: [], False: []}
     with ExitStack() as fleets:
@@ -158,7 +158,7 @@ def row_by_row() -> dict[str, dict[str, Any]]:
     from torch import nn
 
     from fog_learning.privacy.noise import Mechanism
-    from fog_learning.training.dp_sgd import noisy_gradients
+    from fog_learning.training.dp.sgd import noisy_gradients
 
     torch.set_num_threads(1)
     x, y = torch.randn(256, 1, 28, 28), torch.randint(10, (256,))

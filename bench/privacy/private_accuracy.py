@@ -54,7 +54,7 @@ def _one_job(spec: dict[str, Any]) -> dict[str, float]:
 def _evaluate_again(job: JobFile, run: LocalRun, rng: Random) -> dict[str, float]:
     """Return the metrics that nodes with empty ledgers and other secrets give for the job's result."""
     from fog_common.privacy.ledger import MemoryLedgers
-    from fog_common.runtime.task_log import MemoryLog
+    from fog_common.runtime.checkpoints.task_log import MemoryLog
     from fog_learning.core.evaluation_sums import federated_numbers
     from fog_learning.core.op import FINAL
     from fog_learning.privacy.guard import PrivacyGuard

@@ -18,7 +18,7 @@ from bench.scale.agents import JOB, job_file
 from bench.scale.swarm import Swarm
 from fog_common.errors import Unreachable
 from fog_common.telemetry.exposition import KEEP_S
-from fog_common.wire.api.verbs import Ping, ReadTop, SubmitJob
+from fog_common.wire.api.requests import Ping, ReadTop, SubmitJob
 from foglearn.fleet.local_fleet import LocalFleet, allow_files
 
 PATIENCE_S: Final = 120.0

@@ -8,8 +8,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from fog_agent.http.config import HttpConfig
-from fog_agent.http.server import HttpServer
+from fog_agent.shared.http_config import HttpConfig
+from fog_agent.worker.http.server import HttpServer
 from fog_agent.worker.threads import keep_freed_memory
 
 

@@ -14,8 +14,8 @@ from typing import Any
 import httptools
 import numpy as np
 
-from fog_agent.http.request import JSON_LENGTH, PostedRequest, parse_request
-from fog_agent.http.response import encode_answer
+from fog_agent.worker.http.request import JSON_LENGTH, PostedRequest, parse_request
+from fog_agent.worker.http.response import encode_answer
 from fog_agent.worker.threads import keep_freed_memory
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.checks import request_problem

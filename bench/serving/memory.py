@@ -13,7 +13,7 @@ import numpy as np
 
 from bench.lazy_data import photo
 from bench.serving.served import memory_mb, result_of
-from fog_common.wire.serving import MAX_BATCH, Export
+from fog_common.wire.serving.deployment import MAX_BATCH, Export
 from fog_learning.core.costs.demands import SERVING_BYTES
 from fog_learning.models import MODELS
 from fog_learning.serving.inference.arrays import array_tensor

@@ -17,8 +17,8 @@ import psutil
 
 from bench.serving.clients import bare_loop
 from fog_common.wire.api.jobs import CARD, ModelCard
-from fog_common.wire.api.verbs import PushModel, ReadPush, SubmitJob
-from fog_common.wire.inputs import Inputs
+from fog_common.wire.api.requests import PushModel, ReadPush, SubmitJob
+from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.arrays import Arrays
 from fog_learning.models import resolve_model
 from fog_learning.models.initial_weights import first_weights

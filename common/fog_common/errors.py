@@ -2,7 +2,7 @@
 
 FogError
 ├── ConfigError      a file or option of the user is wrong          (exit 2)
-│   └── FormatError  stored data of an unknown version (fog_common.formats)
+│   └── FormatError  stored data of an unknown version (fog_common.compat.formats)
 ├── Unreachable      broker or coordinator cannot be reached        (exit 3)
 ├── Refused          policy or permission                           (exit 4)
 ├── TimedOut         waiting ended before the thing did             (exit 5)

@@ -1,5 +1,5 @@
 """The coordinator of a fleet. Start with core.py; shell/ runs it."""
 
-from fog_common import deprecation
+from fog_common.compat import deprecation
 
 deprecation.install()

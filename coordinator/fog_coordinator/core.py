@@ -2,7 +2,7 @@
 
 Call a handler, then perform what `take()` returns, in order: a `Record` is durable before the `Tell`s behind it leave. Call
 `on_timer(now)` when `next_timer()` is reached. `now`: seconds of one clock that never goes back, also not over restarts; `wall` has the date.
-Requests of people are answered above the core, by fog_coordinator.api.verbs.
+Requests of people are answered above the core, by fog_coordinator.routing.requests.
 """
 
 from __future__ import annotations
@@ -15,46 +15,46 @@ from fog_common.runtime.effects import Result
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, PAUSED, WAITING
 from fog_common.wire.api.trust import NodeRecord, OperatorRole
-from fog_common.wire.messages import Announce, Goodbye, Heartbeat, HeartbeatDelta, Identify, Placement, Presence, Reply
+from fog_common.wire.control.messages import Announce, Goodbye, Heartbeat, HeartbeatDelta, Identify, Placement, Presence, Reply
 from fog_common.wire.tensors import Buffer
-from fog_coordinator.accounts.idle import judge
-from fog_coordinator.accounts.intake import Intake
-from fog_coordinator.accounts.log_relay import LogRelay
-from fog_coordinator.accounts.reports import Ending
-from fog_coordinator.accounts.results import refusal, unfit
-from fog_coordinator.accounts.stats_relay import StatsRelay
-from fog_coordinator.enrolment import Enrolments
 from fog_coordinator.files.holdings import Holdings
-from fog_coordinator.lifecycle import admission, pausing, revoking
-from fog_coordinator.lifecycle.adoption import Adoption
-from fog_coordinator.lifecycle.fleet_state import FleetState
-from fog_coordinator.lifecycle.settling import Settling
-from fog_coordinator.lifecycle.watchdog import BY_USER, Watchdog
-from fog_coordinator.models.projects import project_digests
-from fog_coordinator.models.registrar import Registrar
-from fog_coordinator.models.results import ResultFiles
+from fog_coordinator.fleet.fleet_state import FleetState
+from fog_coordinator.jobs import admission, pausing, revoking
+from fog_coordinator.jobs.reconcile import Settling
+from fog_coordinator.jobs.result_checks import refusal, unfit
+from fog_coordinator.jobs.watchdog import BY_USER, Watchdog
+from fog_coordinator.registry.projects import project_digests
+from fog_coordinator.registry.registrar import Registrar
+from fog_coordinator.registry.results import ResultFiles
+from fog_coordinator.restart.adoption import Adoption
+from fog_coordinator.restart.quarantine import readable
+from fog_coordinator.security.audit import Audit
+from fog_coordinator.security.enrolment import Enrolments
+from fog_coordinator.security.operators import Operators
+from fog_coordinator.security.refused_senders import Senders
+from fog_coordinator.security.signed_requests import Callers
+from fog_coordinator.security.user_directories import UserListing
 from fog_coordinator.serving.ingress import Ingress
-from fog_coordinator.state.audit import Audit
-from fog_coordinator.state.callers import Callers
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.debug_trace import Story, workers_of
+from fog_coordinator.state.disk_status import Storage
 from fog_coordinator.state.effects import Answer, Effect, Row, ShareResult, Tables, Tell
 from fog_coordinator.state.invariants import violations
-from fog_coordinator.state.job_table import Check, JobTable
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.loops import LoopTable
-from fog_coordinator.state.nodes import Node
-from fog_coordinator.state.operators import Operators
-from fog_coordinator.state.quarantine import readable
-from fog_coordinator.state.registry import Registry
-from fog_coordinator.state.rules import Rules
-from fog_coordinator.state.senders import Senders
-from fog_coordinator.state.storage import Storage
-from fog_coordinator.state.strangers import Strangers
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_table import Check, JobTable
+from fog_coordinator.state.jobs.worker_reports import Ending
+from fog_coordinator.state.node_lists import with_nodes
+from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.nodes.unknown_nodes import Strangers
+from fog_coordinator.state.retraining import LoopTable
 from fog_coordinator.state.term import Term
-from fog_coordinator.state.troubles import with_nodes
-from fog_coordinator.state.user_directories import UserListing
+from fog_coordinator.state.timeouts import Rules
 from fog_coordinator.state.wall_clock import WallClock
+from fog_coordinator.telemetry.heartbeats import Intake
+from fog_coordinator.telemetry.idle_nodes import judge
+from fog_coordinator.telemetry.log_relay import LogRelay
+from fog_coordinator.telemetry.stats_relay import StatsRelay
 
 
 class Core:

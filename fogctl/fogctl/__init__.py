@@ -1,5 +1,5 @@
 """The operator's command line. Start with app.py."""
 
-from fog_common import deprecation
+from fog_common.compat import deprecation
 
 deprecation.install()

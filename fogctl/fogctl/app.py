@@ -11,9 +11,9 @@ from typing import Annotated
 
 import typer
 
-from fog_common.program import streams
-from fog_common.program.usage import ProgramGroup
-from fog_common.program.version import version
+from fog_common.cli import standard_streams
+from fog_common.cli.help_text import ProgramGroup
+from fog_common.compat.version import version
 from fogctl.show.output import Output
 from fogctl.verbs import (
     audit,
@@ -102,7 +102,7 @@ def _options(
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run one command and exit with its code."""
-    streams.complete()
+    standard_streams.complete()
     sys.exit(run(sys.argv[1:] if arguments is None else list(arguments)))
 
 

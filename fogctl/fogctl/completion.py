@@ -7,7 +7,7 @@ from typing import Final
 import typer
 
 from fog_common.errors import FogError
-from fog_common.wire.api.verbs import Body, ListJobs, ListModels, ListNodes, Question
+from fog_common.wire.api.requests import Body, ListJobs, ListModels, ListNodes, Question
 from fogctl.session import Session
 
 TIMEOUT_S: Final = 2.0

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from fog_common.program import envelope, streams
-from fog_common.program.extras import missing_extra
+from fog_common.cli import json_envelope, standard_streams
+from fog_common.cli.extras import missing_extra
 from fogctl.show.output import Output
 
 if TYPE_CHECKING:
@@ -79,7 +79,7 @@ class Session:
         watching: note at once that broker or coordinator is silent."""
         import logging
 
-        from fog_common.program.logs import log_to_stderr
+        from fog_common.system.logs import log_to_stderr
         from foglearn.client import Client
 
         if self.out.debug:
@@ -136,7 +136,7 @@ def guarded(out: Output, action: Callable[[], None]) -> int:
         out.error(KeyboardInterrupt("interrupted" if not str(stop) else f"interrupted: {stop}"), 130)
         return 130
     except BrokenPipeError:  # the reader has closed the pipe, as in `fogctl … | head`
-        streams.silence(1)
+        standard_streams.silence(1)
         return 0
     except OSError as error:
         out.error(error, 1)
@@ -149,6 +149,6 @@ def guarded(out: Output, action: Callable[[], None]) -> int:
         if (missing := missing_extra(error)) is not None:
             out.error(missing, missing.exit_code)
             return missing.exit_code
-        out.error(envelope.fault(error, "fogctl"), 1)
+        out.error(json_envelope.fault(error, "fogctl"), 1)
         return 1
     return 0

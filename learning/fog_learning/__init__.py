@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fog_common import deprecation
+from fog_common.compat import deprecation
 from fog_common.errors import ConfigError
 
 if TYPE_CHECKING:

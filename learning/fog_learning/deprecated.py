@@ -1,4 +1,4 @@
-"""Objects that exist only for programs that import them by their old names (`fog_common.aliases`)."""
+"""Objects that exist only for programs that import them by their old names (`fog_common.compat.aliases`)."""
 
 from __future__ import annotations
 

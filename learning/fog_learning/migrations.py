@@ -18,17 +18,15 @@ from msgspec import Struct, field
 from msgspec.structs import fields, replace
 
 from fog_common.errors import WireError
-from fog_common.runtime.checkpoints import Codebook, Record
-from fog_common.runtime.closed_rounds import saved_rounds
+from fog_common.runtime.checkpoints.closed_rounds import saved_rounds
+from fog_common.runtime.checkpoints.record import Codebook, Record
 from fog_common.runtime.machine import Command, Finish, Machine, Peer, RoundRecord, Run, Send
 from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
 from fog_learning.compression.messages import Delivery
-from fog_learning.core.ledger import Ledger
 from fog_learning.core.registry import resolve_method
-from fog_learning.job.scheme import Scheme
+from fog_learning.core.round_log import Ledger
+from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.centralized.center import Center
-from fog_learning.methods.fcddt.trunk import Trunk
 from fog_learning.methods.fog.aggregator import Aggregator
 from fog_learning.methods.fog.root import Root
 from fog_learning.methods.fog.trainer import Leaf
@@ -41,6 +39,8 @@ from fog_learning.protocols.star.server import Server
 from fog_learning.protocols.star.trainer import Trainer
 from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.messages import Child
+from fog_learning.research.centralized.center import Center
+from fog_learning.research.fcddt.trunk import Trunk
 
 
 class _Old(Struct):

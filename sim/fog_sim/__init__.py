@@ -1,5 +1,5 @@
 """The simulator, its fault campaigns and experiments. Start with world.py."""
 
-from fog_common import deprecation
+from fog_common.compat import deprecation
 
 deprecation.install()

@@ -11,17 +11,17 @@ import msgspec
 from fog_common.bus.base import BusEvent
 from fog_common.errors import WireError
 from fog_common.files.store import MemoryFiles
+from fog_common.wire.api.json_form import shown
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.api.shown import shown
-from fog_common.wire.api.verbs import Body, Question
-from fog_common.wire.messages import Reply, Request
-from fog_common.wire.serving import Export, Signature
-from fog_coordinator.api import verbs
+from fog_common.wire.api.requests import Body, Question
+from fog_common.wire.control.messages import Reply, Request
+from fog_common.wire.serving.deployment import Export, Signature
 from fog_coordinator.core import Core
-from fog_coordinator.exchange import Accept, Exchange, Store, Turned, Unsent, filters
+from fog_coordinator.routing import requests
+from fog_coordinator.routing.exchange import Accept, Exchange, Store, Turned, Unsent, filters
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Answer, CheckModel, Erase, EraseFiles, JournalRecord, Row, ShareResult, Tell
-from fog_coordinator.state.rules import Rules
+from fog_coordinator.state.timeouts import Rules
 from fog_sim.checker import CHECK_S, STANDIN, STANDIN_SIGNATURE, run_check
 from fog_sim.kernel import Kernel, Wakeup
 from fog_sim.lane import Port
@@ -113,7 +113,7 @@ class SimCoordinator:
         assert self.core is not None
         self._asked += 1
         session = f"s{self._asked}"
-        verbs.answer(self.core, self.world.kernel.now, USER, session, Request(f"r{self._asked}", verb, arguments))
+        requests.answer(self.core, self.world.kernel.now, USER, session, Request(f"r{self._asked}", verb, arguments))
         self._perform()
         return self.replies.pop(session)
 

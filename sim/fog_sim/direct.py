@@ -15,7 +15,8 @@ from typing import Any, Final
 from fog_agent.worker.hosting import grouped
 from fog_common.errors import JobFailed
 from fog_common.privacy.ledger import MemoryLedgers
-from fog_common.runtime.consent_gate import MayMove
+from fog_common.runtime.checkpoints.task_log import MemoryLog
+from fog_common.runtime.delivery.consent_gate import MayMove
 from fog_common.runtime.machine import (
     Blob,
     Cancel,
@@ -41,7 +42,6 @@ from fog_common.runtime.machine import (
 )
 from fog_common.runtime.ref_traversal import map_refs, refs_in
 from fog_common.runtime.refs import BlobTable, Refs
-from fog_common.runtime.task_log import MemoryLog
 from fog_common.wire.text import listed
 from fog_learning.core.backend import Backend, OpRunner
 from fog_learning.core.registry import resolve_method

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from fog_common.errors import WireError
 from fog_common.files.store import MemoryFiles
 from fog_common.privacy.ledger import MemoryLedgers
-from fog_common.runtime.checkpoint_index import CheckpointIndex, kept
-from fog_common.runtime.checkpoints import Record
-from fog_common.runtime.task_log import MemoryLog
-from fog_common.wire.held import JobEnd
-from fog_common.wire.messages import DesiredJob
+from fog_common.runtime.checkpoints.index import CheckpointIndex, kept
+from fog_common.runtime.checkpoints.record import Record
+from fog_common.runtime.checkpoints.task_log import MemoryLog
+from fog_common.wire.control.messages import DesiredJob
+from fog_common.wire.control.retained_jobs import JobEnd
 
 
 class SimDisk:

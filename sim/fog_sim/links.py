@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from fog_common.compat.deprecation import old_names
 from fog_common.config import load
-from fog_common.deprecation import old_names
 from fog_common.energy.hardware import LTE, BoardName, Radio, RadioName, radio_of
 from fog_common.errors import ConfigError
-from fog_common.facts import NodeLink
+from fog_common.wire.facts import NodeLink
 from fog_learning.job.sections import NotNegative, Positive
 
 

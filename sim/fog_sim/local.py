@@ -11,17 +11,17 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fog_common.errors import ConfigError, JobFailed
-from fog_common.runtime.consent_gate import MayMove
+from fog_common.runtime.checkpoints.task_log import TaskLog
+from fog_common.runtime.delivery.consent_gate import MayMove
 from fog_common.runtime.machine import Blob, Failed, Finish, Peer, Ref, RoundRecord, Run
-from fog_common.runtime.task_log import TaskLog
+from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.api.states import ENDED, RUNNING
-from fog_common.wire.api.verbs import ReadJob
-from fog_common.wire.consent import Sharer
-from fog_common.wire.own_models import OwnLack
-from fog_common.wire.serving import StoredFile
-from fog_coordinator.models.results import ResultFiles
-from fog_coordinator.state.job_warnings import record_warnings
-from fog_coordinator.state.jobs import Job
+from fog_common.wire.control.personalised_models import OwnLack
+from fog_common.wire.data.consent import Sharer
+from fog_common.wire.serving.deployment import StoredFile
+from fog_coordinator.registry.results import ResultFiles
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_warnings import record_warnings
 from fog_learning.core.backend import Backend
 from fog_learning.core.registry import method_of, own_terms
 from fog_learning.job.sections import Budgets, JobFile, job_spec

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from fog_common.errors import ConfigError
-from fog_common.facts import Link
+from fog_common.wire.facts import Link
 from fog_common.wire.text import listed, printable
 from fog_sim.cell import Terminal
 from fog_sim.links import LinkModel, MobilityModel

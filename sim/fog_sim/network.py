@@ -76,7 +76,7 @@ def _packet(topic: str, payload: bytes, retained: bool = False) -> Packet:
 
 
 class Carrier(Protocol):
-    """Takes the place of a port's own lane, and follows each connection on it (fog_sim.bad_link)."""
+    """Takes the place of a port's own lane, and follows each connection on it (fog_lab.testbed.bad_link)."""
 
     def can_connect(self) -> bool: ...
 

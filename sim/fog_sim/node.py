@@ -10,25 +10,25 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from fog_agent import effects as agent_effects
-from fog_agent.assignments import Stored
-from fog_agent.core import AgentCore, Sample
-from fog_agent.exchange import AgentExchange
-from fog_agent.supervisor import AgentLimits
-from fog_agent.traffic import Date
+from fog_agent.daemon import effects as agent_effects
+from fog_agent.daemon.assignments import Stored
+from fog_agent.daemon.core import AgentCore, Sample
+from fog_agent.daemon.exchange import AgentExchange
+from fog_agent.daemon.supervisor import AgentLimits
+from fog_agent.shared.traffic_budget import Date
 from fog_common.bus.base import BusEvent
 from fog_common.energy.hardware import board_of
 from fog_common.energy.model import Parts
 from fog_common.errors import WireError
-from fog_common.facts import Link
 from fog_common.files.sealed import PieceOpener, open_spool
 from fog_common.identity.roles import Keys
 from fog_common.telemetry.metrics import USES, joules
 from fog_common.telemetry.speed import Speed, speed_facts
-from fog_common.wire.data_stats import StatsAnswer
-from fog_common.wire.link import TransferState
-from fog_common.wire.logs import LogPiece
-from fog_common.wire.messages import Placement, Profile, WorkerState
+from fog_common.wire.control.link import TransferState
+from fog_common.wire.control.logs import LogPiece
+from fog_common.wire.control.messages import Placement, Profile, WorkerState
+from fog_common.wire.data.data_stats import StatsAnswer
+from fog_common.wire.facts import Link
 from fog_learning.serving.inference.messages import InferReply, InferRequest
 from fog_sim.disk import SimDisk
 from fog_sim.faults import KEEPALIVE_S

@@ -10,25 +10,25 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
+from fog_agent.shared.frames import State, WorkerSetup
 from fog_agent.worker import hosting
 from fog_agent.worker.core import WorkerCore
 from fog_agent.worker.effects import Connect, Note, Prepare, Reslot, Subscribe, Trace, Unsubscribe
-from fog_agent.worker.frames import State, WorkerSetup
 from fog_agent.worker.hosting import Prepared
+from fog_agent.worker.pending_requests import Tickets
 from fog_agent.worker.personalised_model import keep
-from fog_agent.worker.tickets import Tickets
 from fog_common.bus.base import BrokerConfig, BusEvent
 from fog_common.disclosure import problem_of, public
 from fog_common.energy.hardware import Board
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, OpError
 from fog_common.identity.roles import Keys
-from fog_common.runtime.checkpoints import Record
+from fog_common.runtime.checkpoints.personalised_models import KEEP
+from fog_common.runtime.checkpoints.record import Record
 from fog_common.runtime.effects import Compute, Persist, Withdraw
-from fog_common.runtime.personalised_models import KEEP
 from fog_common.runtime.requests import Respond
 from fog_common.transfer.endpoint import PublishFrame
-from fog_common.wire.messages import DesiredJob, Profile, WorkerState
+from fog_common.wire.control.messages import DesiredJob, Profile, WorkerState
 from fog_coordinator.placement.simple import data_task
 from fog_learning.core.backend import Backend
 from fog_learning.core.op_table import GRANT

@@ -13,18 +13,18 @@ from typing import Any, Final, TextIO
 import msgspec
 from msgspec.structs import asdict, replace
 
-from fog_agent.supervisor import AgentLimits
+from fog_agent.daemon.supervisor import AgentLimits
 from fog_common.errors import ConfigError, TimedOut
 from fog_common.identity.roles import HolderKind, Keys
 from fog_common.ids import CLOUD_SITE, COORDINATOR
-from fog_common.runtime.checkpoints import Record
-from fog_common.wire.api.shown import shown
+from fog_common.runtime.checkpoints.record import Record
+from fog_common.wire.api.json_form import shown
+from fog_common.wire.api.requests import ListJobs, ReadJob
 from fog_common.wire.api.states import ENDED
-from fog_common.wire.api.verbs import ListJobs, ReadJob
-from fog_common.wire.messages import DesiredJob, Profile
-from fog_coordinator.api.status import shown_state
+from fog_common.wire.control.messages import DesiredJob, Profile
+from fog_coordinator.api.job_status import shown_state
 from fog_coordinator.state.credentials import Credentials
-from fog_coordinator.state.rules import Rules
+from fog_coordinator.state.timeouts import Rules
 from fog_learning.core.job_reader import job_from
 from fog_sim.cell import Cell
 from fog_sim.coordinator import SimCoordinator

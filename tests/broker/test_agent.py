@@ -12,11 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from fog_agent.process.workers import resident_bytes
+from fog_agent.daemon.process.workers import resident_bytes
 from fog_common.bus.base import BrokerConfig
 from fog_common.runtime.machine import Peer
-from fog_common.wire import messages, topics
-from fog_common.wire.messages import Announce, DesiredJob, Goodbye, Heartbeat, Placement, Presence
+from fog_common.wire import topics
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Announce, DesiredJob, Goodbye, Heartbeat, Placement, Presence
 from foglearn.fleet.broker import Broker
 from support.agents import FLEET, Agent, Coordinator, alive, gone, job
 

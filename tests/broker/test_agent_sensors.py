@@ -14,7 +14,7 @@ import pytest
 from fog_common.energy.model import EnergyConfig
 from fog_common.energy.nvml import RETRY_EVERY, Nvml
 from fog_common.energy.reader import NoReading
-from fog_common.wire.messages import Announce, Heartbeat
+from fog_common.wire.control.messages import Announce, Heartbeat
 from support.agents import Agent, gone, job
 from support.boards import battery_tree, jetson_tree, tree
 from support.broker import needs

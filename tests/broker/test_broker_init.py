@@ -17,18 +17,18 @@ from typing import Any
 import pytest
 import yaml
 
-from fog_agent.config import load_config
+from fog_agent.shared.config import load_config
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.errors import ConfigError, Refused
 from fog_common.identity.keyring import Keyring
-from fog_common.program.ports import free_port
+from fog_common.system.ports import free_port
 from fog_common.wire import topics
+from fog_coordinator.security.broker_users import BrokerGuest, BrokerUsers
+from fog_coordinator.security.user_directories import COMMANDS, RESPONSES
 from fog_coordinator.shell.config import load_config as coordinator_config
-from fog_coordinator.state.broker_users import BrokerGuest, BrokerUsers
 from fog_coordinator.state.effects import EffectQueue
-from fog_coordinator.state.user_directories import COMMANDS, RESPONSES
 from fogctl import app as fogctl
 from foglearn.client import Client
 from foglearn.fleet import mosquitto

@@ -22,8 +22,9 @@ from fog_common.runtime.effects import RESULT, Result
 from fog_common.runtime.machine import Blob, RoundRecord
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.transfer.endpoint import Acked, Address, BlobMeta, Content, Endpoint, PublishFrame
-from fog_common.wire import messages, topics
-from fog_common.wire.messages import Announce, Desired, Presence, Profile
+from fog_common.wire import topics
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Announce, Desired, Presence, Profile
 from foglearn.client import Client
 from foglearn.fleet.broker import Broker
 from foglearn.result import fetch

@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 
 from fog_common.bus.base import BrokerConfig
-from fog_common.wire.messages import Announce
+from fog_common.wire.control.messages import Announce
 from support.agents import FAKE_WORKER, Agent, gone, job
 
 SPAWNER = """
 import sys
 sys.path.insert(0, {support!r})
 import fake_worker
-from fog_agent.process.spawner import Spawner
+from fog_agent.daemon.process.spawner import Spawner
 spawner = Spawner(sys.argv[1], fake_worker.main, sys.stdin.fileno())
 print("ready", flush=True)
 spawner.run()

@@ -10,7 +10,7 @@ from fog_common.bus.base import BrokerConfig, Connected, Disconnected
 from fog_common.bus.mqtt import MqttBus
 from fog_common.bus.tls import check_plain_text
 from fog_common.errors import ConfigError
-from fog_common.program.ports import free_port
+from fog_common.system.ports import free_port
 from foglearn.fleet.broker import Broker
 from support.broker import Inbox, first_event
 

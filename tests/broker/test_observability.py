@@ -17,10 +17,10 @@ from prometheus_client.parser import text_string_to_metric_families
 from broker.test_coordinator import Scene
 from fog_common.bus.base import BrokerConfig
 from fog_common.bus.mqtt import MqttBus
-from fog_common.program.ports import free_port
+from fog_common.system.ports import free_port
 from fog_common.telemetry.metrics import METRICS, SERVING
 from fog_common.wire import topics
-from fog_common.wire.messages import Announce, Heartbeat
+from fog_common.wire.control.messages import Announce, Heartbeat
 from foglearn.fleet.broker import Broker
 from support.agents import Agent, Coordinator, job
 from support.broker import Inbox
@@ -219,7 +219,7 @@ def test_a_port_that_is_taken_is_said_in_one_line(watched: Watched, tmp_path: Pa
 
 
 def test_an_agent_serves_its_own_metrics_and_stays_light(broker: Broker, tmp_path: Path):
-    from fog_agent.process.workers import resident_bytes
+    from fog_agent.daemon.process.workers import resident_bytes
 
     address, port = BrokerConfig(host=broker.host, port=broker.port), free_port()
     with Coordinator(address) as coordinator, Agent(tmp_path / "a", address, metrics_port=port) as agent:

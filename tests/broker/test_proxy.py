@@ -15,8 +15,8 @@ import pytest
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig, Connected, Disconnected, Received, Will
 from fog_common.bus.mqtt import MqttBus
+from foglearn.demo.bad_network import HOST, Proxy, ProxyLink
 from foglearn.fleet.broker import Broker
-from foglearn.fleet.proxy import HOST, Proxy, ProxyLink
 from support.broker import PATIENCE_S, Inbox
 
 

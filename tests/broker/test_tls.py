@@ -19,7 +19,7 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.identity import authority
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.findings import checked_certificates
-from fog_common.program.ports import free_port
+from fog_common.system.ports import free_port
 from fogctl import app as fogctl
 from foglearn.client import Client
 from foglearn.fleet.broker import Broker, find_mosquitto

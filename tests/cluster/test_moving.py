@@ -9,7 +9,7 @@ from bench.cluster.fleet import ClusterFleet
 
 import foglearn
 from fog_coordinator.shell import app
-from foglearn.fleet.tls_fleet import TlsFleet
+from fog_lab.testbed.tls_fleet import TlsFleet
 
 
 def test_results_versions_and_an_unfinished_job_move_from_mosquitto_and_sqlite():

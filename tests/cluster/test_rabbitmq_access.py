@@ -6,11 +6,11 @@ from msgspec.structs import replace
 
 from broker import test_broker_init as shared
 from fog_common.bus.base import Disconnected
+from fog_coordinator.security.broker_users import BrokerUsers
+from fog_coordinator.security.user_directories import ManagementApi
 from fog_coordinator.shell.config import load_config
 from fog_coordinator.shell.rabbitmq import RabbitMQUsers
-from fog_coordinator.state.broker_users import BrokerUsers
 from fog_coordinator.state.effects import ChangeUsers, EffectQueue, UserChange
-from fog_coordinator.state.user_directories import ManagementApi
 from foglearn.fleet.broker_folder import write
 from foglearn.fleet.identities import Identities
 from support import cli

@@ -13,8 +13,8 @@ from bench.cluster.faults import check_downloads, check_whole, job_file
 from bench.cluster.fleet import COORDINATORS, cluster_fleet
 
 from fog_agent import app as agent
-from fog_agent.config import load_config
-from fog_agent.node.assignment_files import AssignmentFiles
+from fog_agent.daemon.node.assignment_files import AssignmentFiles
+from fog_agent.shared.config import load_config
 from fog_common.bus.tls import is_loopback
 from fog_common.errors import FogError, Refused
 from fog_coordinator.shell.database import create_engine

@@ -18,9 +18,9 @@ import msgspec
 import numpy as np
 from msgspec import Struct
 
-from fog_common.formats import FORMAT
-from fog_common.runtime import checkpoints as saves
-from fog_common.wire.messages import DesiredJob
+from fog_common.compat.formats import FORMAT
+from fog_common.runtime.checkpoints import record as saves
+from fog_common.wire.control.messages import DesiredJob
 from fog_learning.core.job_reader import job_from
 from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import torch_backend

@@ -28,7 +28,7 @@ import psutil
 
 HERE = Path(__file__).resolve().parent
 FLEETS = HERE / "fleets"
-SOURCES = ("common", "learning", "agent", "coordinator", "sim", "api", "fogctl")
+SOURCES = ("common", "learning", "agent", "coordinator", "sim", "api", "lab", "fogctl")
 EXTRAS = {3: ("bench", "examples", "tests")}
 """Format version -> the further folders of its commit that the recorder uses."""
 NODES = ("cloud-1", "agent-1", "agent-2", "agent-3")
@@ -227,8 +227,9 @@ def submit(version: int, client, spec: dict[str, Any]) -> None:
 
 def capture_rows(client, spec: dict[str, Any]) -> None:
     """Train and serve a model, and send each serving node two windows of rows. The second has new labels, from which a retraining can learn."""
-    from foglearn import jobfile, submission
     from foglearn.fleet.loop_demo import post_json
+
+    from foglearn import jobfile, submission
 
     submit(3, client, {**spec, "name": SERVED})
     wait_for(client, SERVED, lambda status: status["state"] == "finished")

@@ -18,13 +18,14 @@ import pytest
 from msgspec import Struct
 
 from fog_agent import app as agent
-from fog_agent.config import AgentConfig
-from fog_common import aliases, config, deprecation
-from fog_common.aliases import KEYS, MODULES, NAMES, Gone, Kept
+from fog_agent.shared.config import AgentConfig
+from fog_common import config
+from fog_common.compat import aliases, deprecation
+from fog_common.compat.aliases import BECAME_PACKAGES, KEYS, MODULES, NAMES, Gone, Kept
 from fog_common.energy.meter import Meter
 from fog_common.errors import ConfigError
-from fog_common.facts import NodeLink
-from fog_common.runtime.peers import Peer
+from fog_common.wire.control.peers import Peer
+from fog_common.wire.facts import NodeLink
 from fog_sim.links import Fleet
 from support.surface_imports import resolved
 
@@ -68,6 +69,16 @@ def test_every_old_module_gives_the_objects_of_its_successor() -> None:
         assert PathFinder.find_spec(old, sys.modules[old.rpartition(".")[0]].__path__) is None, f"{old} exists, and so hides its row"
 
 
+def test_a_package_gives_the_objects_of_the_module_that_had_its_name() -> None:
+    for old, new in BECAME_PACKAGES.items():
+        successor = importlib.import_module(new)
+        names = [name for name, value in vars(successor).items() if getattr(value, "__module__", None) == new]
+        assert names, new
+        for name in names:
+            with pytest.warns(FutureWarning, match=f"{old}.{name} is deprecated; use {new}.{name} instead"):
+                assert getattr(importlib.import_module(old), name) is getattr(successor, name)
+
+
 def test_every_old_name_gives_its_object_or_says_why_not() -> None:
     for old, row in NAMES.items():
         home, _, name = old.rpartition(".")
@@ -109,10 +120,10 @@ def test_star_imports_and_assignments_reach_the_successor(monkeypatch: pytest.Mo
 
 
 def test_the_row_of_a_package_holds_for_its_modules(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(MODULES, "fog_common.former", "fog_common.runtime")
+    monkeypatch.setitem(MODULES, "fog_common.former", "fog_common.wire.control")
     with pytest.warns(FutureWarning) as caught:
         assert importlib.import_module("fog_common.former.peers").Peer is Peer
-    assert "fog_common.former.peers is deprecated; use fog_common.runtime.peers instead" in [str(each.message) for each in caught]
+    assert "fog_common.former.peers is deprecated; use fog_common.wire.control.peers instead" in [str(each.message) for each in caught]
 
 
 @quietly
@@ -133,7 +144,7 @@ def test_the_old_script_of_the_coordinator_runs_and_warns_on_standard_error(tmp_
 def test_an_old_module_runs_as_a_program() -> None:
     done = python("-m", "fog_sim.chaos", "--help")
     assert "--schedules SCHEDULES" in done.stdout
-    assert "python -m fog_sim.chaos is deprecated; use python -m fog_sim.campaign.chaos instead" in done.stderr
+    assert "python -m fog_sim.chaos is deprecated; use python -m fog_lab.campaigns.chaos instead" in done.stderr
 
 
 def test_the_agent_loads_the_table_only_for_an_old_key_and_never_numpy() -> None:
@@ -141,10 +152,10 @@ def test_the_agent_loads_the_table_only_for_an_old_key_and_never_numpy() -> None
 import sys, fog_agent.app
 from fog_common import config
 for energy in ({}, {"joules_per_byte": {}}):
-    config.convert({"node": "a", "energy": energy}, fog_agent.config.AgentConfig)
-    print([name for name in ("fog_common.aliases", "numpy", "torch") if name in sys.modules])
+    config.convert({"node": "a", "energy": energy}, fog_agent.shared.config.AgentConfig)
+    print([name for name in ("fog_common.compat.aliases", "numpy", "torch") if name in sys.modules])
 """
-    assert python("-c", program).stdout.splitlines() == ["[]", "['fog_common.aliases']"]
+    assert python("-c", program).stdout.splitlines() == ["[]", "['fog_common.compat.aliases']"]
 
 
 @quietly

@@ -13,16 +13,16 @@ import pytest
 from msgspec.msgpack import decode, encode
 
 from compat.record_fleets import CAPTURED_ROWS, NODES, SERVED
-from fog_agent.monitor.config import CapturePolicy
-from fog_agent.monitor.drift import DriftWatch
-from fog_agent.monitor.feedback import Feedback
-from fog_agent.monitor.store import CaptureStore
-from fog_agent.node.assignment_files import DIGEST_BYTES, ENDS, TERM, AssignmentFiles
+from fog_agent.daemon.node.assignment_files import DIGEST_BYTES, ENDS, TERM, AssignmentFiles
+from fog_agent.shared.capture_config import CapturePolicy
 from fog_agent.worker.log_folder import LogFolder
+from fog_agent.worker.monitor.capture_store import CaptureStore
+from fog_agent.worker.monitor.drift_tracker import DriftWatch
+from fog_agent.worker.monitor.feedback import Feedback
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.privacy.ledger import LedgerFolder
 from fog_coordinator.shell.restore import restore
-from fog_learning.job.drift import Drift
+from fog_learning.job.drift_settings import Drift
 from fog_learning.privacy.guard import _Trained
 from fog_learning.protocols.secure.ops import member
 from fog_learning.serving.inference.arrays import tensor_array

@@ -18,20 +18,20 @@ from msgspec.msgpack import decode, encode
 import fog_learning
 from compat.record_fleets import JOBS, NODES, SERVED, agent_options
 from e2e.conftest import PATIENCE_S, Fleet
-from fog_agent.node import probes
-from fog_agent.node.state import StateDir
+from fog_agent.daemon.node.state import StateDir
+from fog_agent.shared import hardware_probes
 from fog_agent.worker.hosting import current, program_of
 from fog_common.files.folder import FileFolder
 from fog_common.privacy.ledger import LedgerFolder, spent
-from fog_common.runtime.checkpoints import Codebook
-from fog_common.runtime.closed_rounds import ClosedRounds
+from fog_common.runtime.checkpoints.closed_rounds import ClosedRounds
+from fog_common.runtime.checkpoints.record import Codebook
 from fog_common.runtime.machine import Peer, Rewound
 from fog_common.transfer.blobs import MemoryBlobs
-from fog_common.wire.api.shown import shown
-from fog_common.wire.api.verbs import ReadLoops
-from fog_coordinator.models.records import VersionRecord
+from fog_common.wire.api.json_form import shown
+from fog_common.wire.api.requests import ReadLoops
+from fog_coordinator.registry.records import VersionRecord
+from fog_coordinator.restart.quarantine import READERS
 from fog_coordinator.shell.journal import Journal
-from fog_coordinator.state.quarantine import READERS
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import METHODS
 from fogctl import app
@@ -54,7 +54,7 @@ MOVED = {
     "jobs": (".top:", ".rewind:", ".rewind_view:", ".unfit:", ".link:"),
     "rounds": (".bytes:", ".joules:"),
 }
-"""Fields of the journal of version 1 that fog_coordinator.state.migrations accounts for."""
+"""Fields of the journal of version 1 that fog_coordinator.restart.migrations accounts for."""
 
 
 @pytest.fixture
@@ -133,7 +133,7 @@ def test_the_state_files_of_the_agents_open_whole(recording):
         if recording.version >= 3:
             stored = {name: file["content"] for name, file in stored.items()}
         with closing(StateDir(folder)) as state:
-            opened = {"incarnations.json": state.incarnations(), "submitted.json": state.submitted, "speed.json": probes.saved_speed(folder)}
+            opened = {"incarnations.json": state.incarnations(), "submitted.json": state.submitted, "speed.json": hardware_probes.saved_speed(folder)}
             opened["ports.json"] = {job: {"port": state.port(job, 0, ()), "configured": 0} for job in stored.get("ports.json", ())}
         assert stored["incarnations.json"][recording.killed] > 0
         assert lost(stored, msgspec.to_builtins(opened), node) == []

@@ -18,13 +18,13 @@ import numpy as np
 import onnxruntime
 import pytest
 
+from fog_common.compat.formats import FORMAT, FormatError
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
-from fog_common.formats import FORMAT, FormatError
 from fog_common.wire.api.models import ModelVersion
 from fog_coordinator.api import models
 from fog_coordinator.core import Core
-from fog_coordinator.models.registry import MOST_REMOVED
+from fog_coordinator.registry.registry import MOST_REMOVED
 from fog_coordinator.shell.journal import Journal
 from fog_coordinator.state.effects import EraseFiles, JournalRecord, Row
 from fog_learning.serving.export.source import export_source

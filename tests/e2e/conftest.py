@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from fog_common.errors import Unreachable
-from fog_common.wire.api.shown import shown
+from fog_common.wire.api.json_form import shown
 from fog_common.wire.api.states import ENDED
+from fog_lab.testbed.tls_fleet import TlsFleet
 from foglearn.client import Client
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.fleet.tls_fleet import TlsFleet
 from foglearn.following import whole_status
 from support.broker import needs
 

@@ -10,7 +10,7 @@ from bench.chaos.serving.model import NAME
 from bench.chaos.serving.restart import serving_node
 from bench.chaos.serving.verdict import STRUCK
 
-from fog_common.wire.api.verbs import RevokeNode
+from fog_common.wire.api.requests import RevokeNode
 from foglearn.fleet.broker import find_mosquitto
 from support.broker import needs
 from support.paths import ROOT

@@ -7,7 +7,7 @@ import os
 import psutil
 import pytest
 
-from fog_learning.training.process import MOST_LINES
+from fog_learning.training.process.parent import MOST_LINES
 from foglearn.fleet.local_fleet import CLOUD_NODE
 from support.learner_jobs import PROJECT, faulty_spec, learner_spec, line_of
 

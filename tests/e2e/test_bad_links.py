@@ -7,11 +7,11 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from fog_common.wire.api.verbs import SetNode
+from fog_common.wire.api.requests import SetNode
 from foglearn.client import Client
+from foglearn.demo.bad_network import Proxy, ProxyLink
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import CLOUD_NODE
-from foglearn.fleet.proxy import Proxy, ProxyLink
 from support.broker import needs
 
 from .conftest import SecureFleet

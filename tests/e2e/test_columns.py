@@ -8,7 +8,7 @@ import pytest
 
 import foglearn
 from e2e.conftest import PATIENCE_S, Fleet
-from fog_common.wire.api.verbs import ReadModel
+from fog_common.wire.api.requests import ReadModel
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.jobs import Job
 from support.broker import needs

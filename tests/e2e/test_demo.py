@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 import torch
 
-from fog_common.program.ports import free_port
+from fog_common.system.ports import free_port
 from fog_learning.core.torch_weights import Weights, encode
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
@@ -105,7 +105,7 @@ def test_the_demo_shows_the_text_of_an_error_that_its_agents_withhold(commands: 
 @pytest.mark.slow
 def test_the_demo_names_a_process_that_ended(commands: Commands):
     demo = begun(commands)
-    spawner = next(process for process in commands.alive() if "fog_agent.process.spawner" in process.cmdline())
+    spawner = next(process for process in commands.alive() if "fog_agent.daemon.process.spawner" in process.cmdline())
     spawner.kill()
     _, said = demo.communicate(timeout=PATIENCE_S)
     assert (demo.returncode, said.splitlines()[-1]) == (1, "error: spawner ended: killed by SIGKILL: ready")

@@ -5,8 +5,8 @@ import pytest
 from e2e.conftest import Fleet
 from fog_agent.app import main
 from fog_common.errors import Refused
+from fog_common.wire.api.requests import ReadJob, ReadNode, ReadWorkerLog, SubmitJob
 from fog_common.wire.api.states import ENDED
-from fog_common.wire.api.verbs import ReadJob, ReadNode, ReadWorkerLog, SubmitJob
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.following import poll
 from support.broker import needs

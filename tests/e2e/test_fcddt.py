@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from e2e.conftest import ASK_S
+from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.api.states import ENDED
-from fog_common.wire.api.verbs import ReadJob
 from fog_learning.core.job_reader import load_job
 from fog_learning.job.sections import JobFile, job_spec
 from fogctl.show.watch import summary

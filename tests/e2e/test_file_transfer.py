@@ -9,10 +9,10 @@ import pytest
 
 from fog_common.files.folder import FileFolder
 from fog_common.files.store import load_file, partial_name
-from fog_common.wire.api.verbs import ReadJob, ReadModel, SubmitJob
+from fog_common.wire.api.requests import ReadJob, ReadModel, SubmitJob
 from fogctl import app
+from foglearn.demo.bad_network import Proxy
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.fleet.proxy import Proxy
 from foglearn.following import until_answering
 from support.dense import dense
 from support.serving import serving_job

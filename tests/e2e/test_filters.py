@@ -13,8 +13,8 @@ import pytest
 
 from e2e.conftest import Fleet
 from fog_common.energy.sensors import SENSORS
+from fog_lab.testbed.tls_fleet import TlsFleet
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.fleet.tls_fleet import TlsFleet
 from support import filters
 from support.broker import needs
 from support.paths import ROOT

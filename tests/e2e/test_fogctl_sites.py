@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_sim.experiments import fog_grid, fog_live, fog_vs_fl
+from fog_lab.papers.fog import fog_vs_fl, grid
+from fog_lab.papers.fog import live as fog_live
 from fogctl import app as fogctl
 from foglearn.fleet.broker import find_mosquitto
 from support.broker import needs
@@ -42,7 +43,7 @@ def test_the_demo_with_sites_counts_bytes_by_plane_and_broker(capsys: pytest.Cap
 @pytest.mark.slow
 def test_an_experiment_has_a_small_live_run(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fog_vs_fl, "QUICK", replace(fog_live.LIVE, most_trainings=1))
-    monkeypatch.setattr(fog_vs_fl, "grid", lambda quick: fog_grid.grid(quick)[:1])
+    monkeypatch.setattr(fog_vs_fl, "grid", lambda quick: grid.grid(quick)[:1])
     monkeypatch.setattr(fog_live, "ROUNDS", 6)
     data = command(capsys, "paper", "run", "fog-vs-fl", "--quick", "--live")
     live = {row["column"]: row for row in data["rows"] if row["row"].startswith("live")}

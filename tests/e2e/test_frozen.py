@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.api.states import FAILED, FINISHED
-from fog_common.wire.api.verbs import ReadJob
 from fog_learning.core.arrays import Arrays
 from fogctl.app import run
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from e2e.conftest import ASK_S, PATIENCE_S, SecureFleet
 from fog_agent import app as agent
-from fog_agent.config import AgentConfig, load_config
+from fog_agent.shared.config import AgentConfig, load_config
 from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.identity.authority import Authority
@@ -33,14 +33,15 @@ from fog_common.identity.keyring import Keyring
 from fog_common.identity.keys import point_of
 from fog_common.identity.roles import HolderKind
 from fog_common.ids import COORDINATOR
-from fog_common.program import units
-from fog_common.program.ports import free_port
 from fog_common.sealing.grants import WRAPPING
-from fog_common.wire import messages, topics
-from fog_common.wire.api.verbs import ReadNode
-from fog_common.wire.enrolment import EnrolAnswer, EnrolRequest
-from fog_common.wire.grant import KeyGrant
-from fog_common.wire.messages import Announce, Desired, DesiredJob, Profile
+from fog_common.system import systemd_units
+from fog_common.system.ports import free_port
+from fog_common.wire import topics
+from fog_common.wire.api.requests import ReadNode
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Announce, Desired, DesiredJob, Profile
+from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest
+from fog_common.wire.security.job_key import KeyGrant
 from foglearn.client import Client
 from foglearn.fleet import mosquitto
 from foglearn.fleet.broker import find_mosquitto
@@ -205,10 +206,10 @@ def test_a_join_that_broke_off_is_finished_by_the_same_machine_alone(running: tu
 def test_with_install_the_service_gets_the_three_files(
     running: tuple[Joinable, Client], capsys: Capture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(units, "HIDDEN", ())  # the environment of the tests may be in a home folder
+    monkeypatch.setattr(systemd_units, "HIDDEN", ())  # the environment of the tests may be in a home folder
     (line,) = running[0].enroll(capsys, "service")
     assert agent.main(["join", line.line, "--install", "--prefix", str(tmp_path)]) == 0
-    loaded = (tmp_path / units.SYSTEMD / "fog-agent.service.d/credentials.conf").read_text()
+    loaded = (tmp_path / systemd_units.SYSTEMD / "fog-agent.service.d/credentials.conf").read_text()
     assert re.findall(r":/etc/foglearn/(.*)", loaded) == ["agent-ca.crt", "agent.crt", "agent.key"]
     assert gets_in(load_config(tmp_path / "etc/foglearn/agent.yaml").broker)
 

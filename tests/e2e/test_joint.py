@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from e2e.conftest import Fleet
-from fog_common.wire.api.shown import shown
-from fog_sim.campaign.oracles import unlike_one_process
+from fog_common.wire.api.json_form import shown
+from fog_lab.campaigns.oracles import unlike_one_process
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE
 from foglearn.following import whole_status

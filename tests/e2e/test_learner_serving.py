@@ -14,7 +14,7 @@ import torch
 
 import foglearn
 from e2e.conftest import Fleet
-from fog_common.wire.api.verbs import SubmitJob
+from fog_common.wire.api.requests import SubmitJob
 from fogctl.jobfile import read_spec
 from foglearn.projects import ship
 from support import exported_learners

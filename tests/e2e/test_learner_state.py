@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from e2e.conftest import Fleet
-from fog_sim.campaign import chaos, traced
+from fog_lab.campaigns import chaos, traced
 from foglearn.client import Client
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import CLOUD_NODE

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from e2e.conftest import Fleet
-from fog_common.wire.api.verbs import ListNodes
+from fog_common.wire.api.requests import ListNodes
 from foglearn import connection
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.following import poll

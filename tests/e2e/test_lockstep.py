@@ -41,9 +41,9 @@ from fog_common.runtime.machine import (
     Started,
 )
 from fog_learning.core.backend import OpResult
-from fog_learning.core.ledger import Ledger
 from fog_learning.core.method import Headline, Method, Role
 from fog_learning.core.op import Op
+from fog_learning.core.round_log import Ledger
 from fog_learning.job.sections import Evaluation, JobFile
 from support.extension import offer
 from support.few import few
@@ -255,7 +255,7 @@ def allowed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.mark.usefixtures("allowed")
 @pytest.mark.parametrize("seed", few(range(12), 1, 1))
 def test_simulated_tasks_go_back_together_and_end_as_if_nothing_had_happened(seed: int):
-    from fog_common.runtime.checkpoints import Record
+    from fog_common.runtime.checkpoints.record import Record
     from fog_sim.costs import torch_backend
     from fog_sim.faults import Fault, Schedule
     from fog_sim.links import PRESETS

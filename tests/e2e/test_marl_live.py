@@ -10,7 +10,7 @@ from bench.chaos.truth import unlike_team, violations_of_team
 from bench.marl_live import PATIENCE_S, awaited, disturb, more_rounds, nodes_of
 
 import fog_learning
-from fog_common.wire.api.verbs import ReadJob
+from fog_common.wire.api.requests import ReadJob
 from fogctl.show.watch import details
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import LocalFleet

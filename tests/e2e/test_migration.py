@@ -15,8 +15,8 @@ from e2e.conftest import PATIENCE_S, Fleet
 from fog_agent import app as agent
 from fog_common.identity.invitation import invitation_in
 from fog_common.ids import COORDINATOR
-from fog_common.program.ports import HOST, free_port
-from fog_common.wire.api.verbs import ReadNode
+from fog_common.system.ports import HOST, free_port
+from fog_common.wire.api.requests import ReadNode
 from foglearn.fleet import broker_folder
 from foglearn.fleet.broker import Broker, find_mosquitto
 from foglearn.fleet.broker_folder import Member

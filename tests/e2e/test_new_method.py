@@ -257,7 +257,7 @@ def judge(backend: Any, task: str, inputs: Mapping[str, Any], numbers: Mapping[s
 
 def thrown(number: int, slot: int, darts: int) -> list[int]:
     """[darts in the quarter circle, all darts] of a slot in a round."""
-    from fog_learning.data.streams import stream
+    from fog_learning.data.random_streams import stream
 
     points = stream("darts", slot, number).rand(darts, 2)
     return [int(((points**2).sum(axis=1) <= 1.0).sum()), darts]

@@ -39,9 +39,9 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_learning.core.backend import OpResult
-from fog_learning.core.ledger import Ledger
 from fog_learning.core.method import Headline, Method, Role
 from fog_learning.core.op import Op
+from fog_learning.core.round_log import Ledger
 from fog_learning.job.sections import Evaluation, JobFile
 from support.extension import offer
 

@@ -12,8 +12,9 @@ from fog_common.bus.base import Connected
 from fog_common.bus.mqtt import MqttBus
 from fog_common.runtime.machine import Peer
 from fog_common.transfer import frames
-from fog_common.wire import messages, topics
-from fog_common.wire.messages import Desired, DesiredJob, Placement, Presence
+from fog_common.wire import topics
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Desired, DesiredJob, Placement, Presence
 from foglearn.client import Client
 from support.broker import Inbox
 

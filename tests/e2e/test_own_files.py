@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fog_learning.data.sklearn_sets import load_digits
+from fog_learning.data.array_files.sklearn_sets import load_digits
 from foglearn.fleet.local_fleet import LocalFleet
 from support import kinds
 from support.commands import Commands

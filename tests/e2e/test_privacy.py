@@ -10,8 +10,8 @@ import pytest
 from e2e.conftest import Fleet
 from fog_agent.app import main
 from fog_common.privacy.ledger import LedgerFolder, spent
+from fog_common.wire.api.requests import FetchResult, ReadJob, ReadModel, ReadNode, SubmitJob
 from fog_common.wire.api.states import ENDED
-from fog_common.wire.api.verbs import FetchResult, ReadJob, ReadModel, ReadNode, SubmitJob
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.following import poll
 from support.broker import needs

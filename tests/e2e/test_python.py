@@ -16,9 +16,9 @@ import psutil
 import pytest
 
 import foglearn
+from fog_lab.testbed.tls_fleet import TlsFleet
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.broker_folder import Member
-from foglearn.fleet.tls_fleet import TlsFleet
 from support.broker import needs
 from support.home import closed_port, nobody_at_home
 from support.paths import ROOT

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 from bench.attacks.fleet import MEMBER, GuardedFleet
 
-from fog_agent.http.request import JSON_LENGTH
-from fog_common.wire.api.verbs import ReadJob
+from fog_agent.worker.http.request import JSON_LENGTH
+from fog_common.wire.api.requests import ReadJob
 from fog_learning.serving.inference.messages import InferTensor
 from fogctl import app
 from foglearn.fleet.broker import find_mosquitto

@@ -17,14 +17,15 @@ from playwright.sync_api import expect
 
 import foglearn
 from e2e.conftest import Fleet
-from fog_agent.monitor.store import CaptureStore
+from fog_agent.worker.monitor.capture_store import CaptureStore
+from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.identity.keyring import Keyring
 from fog_common.sealing.grants import WRAPPING
-from fog_common.sealing.primitives import PRIMITIVES
 from fog_common.sealing.sealer import Sealer, job_key
-from fog_common.wire import messages, topics
+from fog_common.wire import topics
+from fog_common.wire.control import messages
+from foglearn.demo.retraining_loop import capturing, post_json
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.fleet.loop_demo import capturing, post_json
 from support.broker import needs
 from support.browser import CHROMIUM, Visitor, chromium
 from support.cli import run

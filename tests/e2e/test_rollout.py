@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from e2e.conftest import PATIENCE_S, Fleet
-from fog_common.program.ports import free_port
+from fog_common.system.ports import free_port
+from fog_common.wire.api.requests import ReadJob, ReadLog, ReadRollout
 from fog_common.wire.api.rollouts import SETTLED
-from fog_common.wire.api.verbs import ReadJob, ReadLog, ReadRollout
 from fogctl.app import run
 from support.exported import small_result
 from support.mirror import fetch

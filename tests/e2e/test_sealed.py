@@ -14,7 +14,7 @@ from fog_common.bus.base import Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.files.folder import FileFolder
 from fog_common.wire import topics
-from fog_common.wire.api.verbs import FetchResult, PushModel, ReadPush
+from fog_common.wire.api.requests import FetchResult, PushModel, ReadPush
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.export.trial import TrialSession
 from foglearn.client import Client

@@ -10,7 +10,7 @@ from e2e.conftest import PATIENCE_S, Fleet
 from fog_common.bus.base import Received
 from fog_common.files.folder import FileFolder
 from fog_common.files.store import load_file, stored_file
-from fog_common.wire.api.verbs import FetchResult
+from fog_common.wire.api.requests import FetchResult
 from fogctl import app
 from foglearn.fleet.broker import find_mosquitto
 from support.broker import needs

@@ -11,7 +11,7 @@ import pytest
 
 from e2e.conftest import Fleet
 from fog_common.files.store import stored_file
-from fog_common.wire.api.verbs import PushWeights, SubmitJob
+from fog_common.wire.api.requests import PushWeights, SubmitJob
 from fog_learning.core.arrays import Arrays
 from fogctl.jobfile import read_spec
 from foglearn.files import upload

@@ -11,9 +11,9 @@ import pytest
 
 from e2e.conftest import Fleet
 from foglearn.client import Client
+from foglearn.demo.bad_network import Proxy, ProxyLink
 from foglearn.fleet import mosquitto
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.fleet.proxy import Proxy, ProxyLink
 from support.broker import needs
 
 DEPLOY = Path(__file__).parents[2] / "deploy" / "mosquitto"

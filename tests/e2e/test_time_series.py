@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from bench.attacks.fleet import MEMBER, GuardedFleet
 
-from fog_common.wire.windows import Windowing
+from fog_common.wire.data.windows import Windowing
 from fog_learning.data import Columns
-from fog_learning.data.prediction_inputs import load_asked
+from fog_learning.data.requests.prediction_inputs import load_asked
 from foglearn.fleet.broker import find_mosquitto
 from support.broker import needs
 from support.example_projects import fogctl

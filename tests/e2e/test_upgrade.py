@@ -13,10 +13,10 @@ from bench.cluster.engines import scratch, wait_until
 from bench.cluster.faults import repeatedly
 
 from e2e.conftest import PATIENCE_S, SecureFleet
-from fog_common.program.ports import HOST, free_port
-from fog_common.program.version import VERSION
-from fog_common.wire.api.shown import shown
-from fog_common.wire.api.verbs import Ping, ReadJob, ReadNode
+from fog_common.compat.version import VERSION
+from fog_common.system.ports import HOST, free_port
+from fog_common.wire.api.json_form import shown
+from fog_common.wire.api.requests import Ping, ReadJob, ReadNode
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.following import whole_status
 from support.broker import needs

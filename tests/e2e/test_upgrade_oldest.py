@@ -13,9 +13,9 @@ import pytest
 from msgspec.structs import replace
 
 from e2e.conftest import PATIENCE_S, Fleet
+from fog_common.compat.version import VERSION
 from fog_common.errors import ConfigError
-from fog_common.program.version import VERSION
-from fog_common.wire.api.verbs import EnrolNodes, ListNodes, Ping, PushModel, ReadNode, ReadPush
+from fog_common.wire.api.requests import EnrolNodes, ListNodes, Ping, PushModel, ReadNode, ReadPush
 from fogctl import app
 from foglearn.client import Client
 from foglearn.files import upload

@@ -26,7 +26,7 @@ EMBEDDED_BROKER: Final = "amqtt"
 TESTS: Final = (
     "tests/floors",
     "tests/unit/fogctl/test_help.py",
-    "tests/unit/learning/data/table_reader",
+    "tests/unit/learning/data/tables/reader",
     "tests/unit/learning/data/test_tokens.py",
     "tests/integration/common/test_threads.py",
     "tests/integration/fogctl/web/test_access.py",

@@ -16,10 +16,10 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from fog_lab.testbed.tls_fleet import TlsFleet
 from fog_learning.protocols.offload.movement import planning, solvers
 from fog_learning.protocols.offload.movement.problem import movement_problem
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.fleet.tls_fleet import TlsFleet
 from support.broker import needs
 from support.commands import Commands
 from support.mirror import fetch

@@ -18,7 +18,7 @@ import any_client  # noqa: E402
 import any_server  # noqa: E402
 from updates import examples, first_weights, trained  # noqa: E402
 
-from fog_learning.training.flower_strategy import describe_strategy  # noqa: E402
+from fog_learning.training.flower.strategy import describe_strategy  # noqa: E402
 
 
 class Grid:

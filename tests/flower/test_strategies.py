@@ -15,7 +15,7 @@ import pytest
 
 import foglearn
 from e2e.conftest import Fleet
-from fog_common.wire.inputs import FlowerStrategy
+from fog_common.wire.data.inputs import FlowerStrategy
 from fog_learning.core.job_reader import job_from, load_job
 from fog_learning.job.flower import checked_arguments
 from fog_learning.job.sections import job_spec

@@ -12,14 +12,14 @@ from support.paths import TESTS
 
 
 def test_an_agent_without_files_imports_nothing_for_them():
-    script = "import sys, fog_agent.app; sys.exit(' '.join({'fog_agent.file_cache', 'fog_common.files', 'fog_common.transfer.endpoint'} & {*sys.modules}) or 0)"
+    script = "import sys, fog_agent.app; sys.exit(' '.join({'fog_agent.daemon.file_cache', 'fog_common.files', 'fog_common.transfer.endpoint'} & {*sys.modules}) or 0)"
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
 def test_no_server_is_imported_while_http_is_off():
     code = """
 import sys, fog_agent.app, fog_agent.worker.threads
-from fog_agent.http.frontend import HttpConfig, HttpFrontend
+from fog_agent.worker.http.frontend import HttpConfig, HttpFrontend
 HttpFrontend(None, HttpConfig(enabled=False)).open()
 assert not {"starlette", "uvicorn", "httptools"} & sys.modules.keys()
 """
@@ -32,7 +32,9 @@ def test_the_daemon_and_the_coordinator_import_no_reader_of_tables():
 
 
 def test_the_daemon_does_not_import_cryptography():
-    program = "import sys, fog_agent.app, fog_common.bus.mqtt; print('fog_agent.identity.renewer' in sys.modules, 'cryptography' in sys.modules)"
+    program = (
+        "import sys, fog_agent.app, fog_common.bus.mqtt; print('fog_agent.daemon.certificate.renewer' in sys.modules, 'cryptography' in sys.modules)"
+    )
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60).stdout == "True False\n"
 
 
@@ -59,7 +61,7 @@ def loaded(*names):
     print(*(name for name in names if name in sys.modules), sep=",")
 
 def opened(name, **more):
-    loaded("torch", "numpy", "fog_sim.standins.integers", "fog_sim.standins.shares")
+    loaded("torch", "numpy", "fog_lab.testbed.standins.integers", "fog_lab.testbed.standins.shares")
     return open_backend(name, JobFile("j", {"name": "fedavg"}, {"name": "cnn"}), {"t": 0}, 4, **more)
 
 opened("standin")
@@ -74,7 +76,7 @@ backend.run("evaluate", "s", backend.run("mean", "s", {"sum": total}, {})[0], {}
 loaded("sympy", "torch._dynamo", "sklearn", "scipy", "pandas")
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    standin, shares = "fog_sim.standins.integers", "fog_sim.standins.shares"
+    standin, shares = "fog_lab.testbed.standins.integers", "fog_lab.testbed.standins.shares"
     assert done.stdout.splitlines() == ["", standin, f"{standin},{shares}", "torch,numpy", ""], done.stderr
     assert done.stderr == ""
 
@@ -90,8 +92,8 @@ def test_the_worker_needs_neither_torch_nor_onnx_and_turns_the_runtimes_telemetr
 
 def test_tables_import_neither_numpy_nor_torch():
     code = (
-        "import sys, fog_learning.data.table_reader, fog_learning.models, fog_learning.data, fog_learning.data.partition, fog_learning.core.op_table\n"
-        "import fog_sim.standins.integers\n"
+        "import sys, fog_learning.data.tables.reader, fog_learning.models, fog_learning.data, fog_learning.data.splits.partition, fog_learning.core.op_table\n"
+        "import fog_lab.testbed.standins.integers\n"
         "fog_learning.models.resolve_model({'name': 'vgg16'}, (3, 32, 32), 10)\n"
         "print(*(m for m in ('numpy', 'torch', 'sklearn', 'PIL', 'pyarrow', 'python_calamine') if m in sys.modules))"
     )

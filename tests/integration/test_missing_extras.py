@@ -12,7 +12,7 @@ from support.cli import JOB
 
 PROGRAM = """
 import shlex, sys
-from fog_common.program.extras import EXTRA_OF
+from fog_common.cli.extras import EXTRA_OF
 
 sys.modules.update(dict.fromkeys(EXTRA_OF))  # None makes an import fail
 from fog_coordinator.shell.app import main as coordinator

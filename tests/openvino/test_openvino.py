@@ -14,11 +14,11 @@ import numpy as np
 import pytest
 from bench.attacks.fleet import MEMBER, GuardedFleet
 
-from fog_agent.node.providers import providers_text
-from fog_agent.process.workers import children
+from fog_agent.daemon.node.providers import providers_text
+from fog_agent.daemon.process.workers import children
 from fog_common.errors import ConfigError
-from fog_common.wire.api.verbs import ReadJob
-from fog_common.wire.serving import ProviderState
+from fog_common.wire.api.requests import ReadJob
+from fog_common.wire.serving.deployment import ProviderState
 from fog_learning.core.job_reader import job_from
 from fog_learning.serving.onnx_backend import OnnxBackend
 from fog_learning.serving.providers.comparison import TOLERANCE

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from fog_agent.core import AgentCore
-from fog_agent.effects import Say, Speak
-from fog_agent.supervisor import AgentLimits
-from fog_common.wire.messages import (
+from fog_agent.daemon.core import AgentCore
+from fog_agent.daemon.effects import Say, Speak
+from fog_agent.daemon.supervisor import AgentLimits
+from fog_common.wire.control.messages import (
     Desired,
     DesiredJob,
     Heartbeat,

@@ -14,9 +14,10 @@ from typing import Any
 
 from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Received
 from fog_common.bus.mqtt import MqttBus
-from fog_common.wire import messages, topics
-from fog_common.wire.messages import Control, Desired, DesiredJob, Heartbeat, Placement, WorkerState
-from fog_common.wire.parts import ControlCodec
+from fog_common.wire import topics
+from fog_common.wire.control import messages
+from fog_common.wire.control.fragments import ControlCodec
+from fog_common.wire.control.messages import Control, Desired, DesiredJob, Heartbeat, Placement, WorkerState
 
 FLEET = "main"
 SITE = "home"

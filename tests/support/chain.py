@@ -11,13 +11,13 @@ import numpy as np
 from fog_common.files.store import MemoryFiles
 from fog_common.runtime.machine import Delivered, Event, Handle, Machine, Peer, Ran, RunOn, Send, Started, WakeAt, Woke
 from fog_common.runtime.requests import Deployed, Requested, Respond
-from fog_common.wire.serving import Deployment, Export, Release
-from fog_common.wire.split import Hop, NodeSplit, SegmentChain
+from fog_common.wire.serving.deployment import Deployment, Export, Release
+from fog_common.wire.serving.split import Hop, NodeSplit, SegmentChain
+from fog_lab.campaigns.blocks import INPUT, StandinBlocks
 from fog_learning.core.backend import open_backend
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import resolve_method
 from fog_learning.serving.inference.messages import InferAnswer, InferRequest, InferTensor
-from fog_sim.campaign.blocks import INPUT, StandinBlocks
 from support.serving import serving_job
 
 BLOCKS: Final = StandinBlocks(random.Random(0))

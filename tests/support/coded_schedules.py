@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_common.runtime.delta_replicas import copy_of
+from fog_common.runtime.replicas.deltas import copy_of
 from fog_learning.compression.descriptor import OPS
 from fog_learning.compression.ops import decoded
 from fog_learning.compression.vectors import VectorForm

@@ -8,13 +8,14 @@ import time
 from collections.abc import Callable
 from typing import Self
 
-from fog_agent import effects as do
-from fog_agent.core import AgentCore
-from fog_agent.supervisor import AgentLimits
+from fog_agent.daemon import effects as do
+from fog_agent.daemon.core import AgentCore
+from fog_agent.daemon.supervisor import AgentLimits
 from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected, Received, Will
 from fog_common.bus.mqtt import MqttBus
-from fog_common.wire import messages, topics
-from fog_common.wire.messages import Announce, Presence, Profile
+from fog_common.wire import topics
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Announce, Presence, Profile
 
 
 class Member:

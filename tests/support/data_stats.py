@@ -13,8 +13,8 @@ import numpy as np
 from fog_common import config
 from fog_common.identity.authority import Authority
 from fog_common.wire.api.data_stats import DataStats, RelayedStats
-from fog_common.wire.api.verbs import ListNodes, ReadDataStats
-from fog_common.wire.data_stats import StatsAnswer, StatsOrder, StatsQuery
+from fog_common.wire.api.requests import ListNodes, ReadDataStats
+from fog_common.wire.data.data_stats import StatsAnswer, StatsOrder, StatsQuery
 from fog_learning.data.stats.answer import answer
 from foglearn.client import Signer
 from foglearn.data_stats import data_stats

@@ -12,12 +12,13 @@ from fog_common.identity.authority import Authority
 from fog_common.identity.invitation import Invitation
 from fog_common.identity.keyring import Keyring, signature_of
 from fog_common.identity.keys import PrivateKey, point_of
-from fog_common.wire import messages, topics
-from fog_common.wire.api.verbs import EnrolNodes, Question
-from fog_common.wire.enrolment import EnrolAnswer, EnrolRequest
-from fog_common.wire.messages import Announce, Heartbeat, Profile, Reply, Request
+from fog_common.wire import topics
+from fog_common.wire.api.requests import EnrolNodes, Question
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Announce, Heartbeat, Profile, Reply, Request
+from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest
 from fog_coordinator.core import Core
-from fog_coordinator.exchange import Effect, Exchange
+from fog_coordinator.routing.exchange import Effect, Exchange
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Answer, JournalRecord, Tables, Tell
 from foglearn.client import Signer

@@ -6,19 +6,19 @@ from typing import Any, Final
 
 import numpy as np
 
+from fog_agent.shared.frames import State, WorkerSetup
 from fog_agent.worker import hosting
 from fog_agent.worker.core import WorkerCore
 from fog_agent.worker.effects import Note, PublishReply, Trace
-from fog_agent.worker.frames import State, WorkerSetup
 from fog_common.bus.base import BrokerConfig, Connected
 from fog_common.files.store import MemoryFiles
-from fog_common.runtime.checkpoint_index import CheckpointIndex
+from fog_common.runtime.checkpoints.index import CheckpointIndex
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.machine import Peer
 from fog_common.runtime.refs import NoDisk
 from fog_common.runtime.requests import Respond
-from fog_common.wire.messages import DesiredJob, Placement
-from fog_common.wire.serving import Deployment, Export, Release, ServingState, Signature, TensorSpec
+from fog_common.wire.control.messages import DesiredJob, Placement
+from fog_common.wire.serving.deployment import Deployment, Export, Release, ServingState, Signature, TensorSpec
 from fog_learning.core.backend import open_backend
 from fog_learning.core.job_reader import job_from
 from fog_learning.serving.inference.messages import InferRequest, InferTensor

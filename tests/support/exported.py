@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from fog_common.wire.api.jobs import CARD, ModelCard
-from fog_common.wire.inputs import Inputs
+from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.arrays import Arrays
 from fog_learning.models import resolve_model
 from fog_learning.models.initial_weights import first_weights

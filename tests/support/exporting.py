@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.api.verbs import ReadModel
+from fog_common.wire.api.requests import ReadModel
 from fog_learning.serving.export.files import ExportFiles
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS

@@ -12,9 +12,9 @@ import socket
 import sys
 import threading
 
-from fog_agent.worker import pipe
-from fog_agent.worker.frames import Assign, State, Stop, WorkerSetup
-from fog_common.wire.messages import WorkerState
+from fog_agent.shared import pipe
+from fog_agent.shared.frames import Assign, State, Stop, WorkerSetup
+from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.planes import Planes
 
 

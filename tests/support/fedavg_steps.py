@@ -6,7 +6,7 @@ from typing import Any
 
 from fog_common.errors import OpError
 from fog_common.runtime.machine import Blob, Command, Handle, Peer, Ran, Run, Started
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import Evaluation, JobFile, Stragglers, Train
 from fog_learning.protocols.star.messages import Update

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_common.facts import NodeLink
 from fog_common.runtime.machine import (
     Command,
     Event,
@@ -17,8 +16,9 @@ from fog_common.runtime.machine import (
     Run,
     Save,
 )
+from fog_common.wire.facts import NodeLink
+from fog_lab.testbed.standins.shares_ops import OPS, SLOTS, examples, gain, shares
 from fog_learning.job.sections import JobFile, Stragglers, Train
-from fog_sim.standins.shares_ops import OPS, SLOTS, examples, gain, shares
 from support.schedules import Faults, Schedule, Seat
 from support.trees import star
 

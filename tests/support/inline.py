@@ -7,8 +7,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from fog_common.runtime.checkpoints import Codebook, Program, Record
-from fog_common.runtime.consent_gate import MayMove
+from fog_common.runtime.checkpoints.record import Codebook, Program, Record
+from fog_common.runtime.delivery.consent_gate import MayMove
 from fog_common.runtime.machine import (
     Blob,
     Cast,
@@ -37,7 +37,7 @@ from fog_common.runtime.machine import (
     Woke,
 )
 from fog_common.runtime.ref_traversal import map_refs, refs_in
-from fog_common.wire.consent import Sharer
+from fog_common.wire.data.consent import Sharer
 from fog_learning.core.backend import Backend
 from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile

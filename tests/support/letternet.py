@@ -11,8 +11,8 @@ from typing import Any
 
 import blake3
 
-from fog_common.sealing.cipher import KEY_BYTES, CipherName
-from fog_common.sealing.primitives import PRIMITIVES
+from fog_common.crypto.cipher import KEY_BYTES, CipherName
+from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.sealing.sealer import FrameKey, Sealer, job_key
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.transfer.endpoint import Acked, Address, Arrived, BlobMeta, Content, Endpoint, Letter, LetterRefused, PublishFrame, TransferLimits

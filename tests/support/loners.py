@@ -28,10 +28,10 @@ from fog_common.runtime.machine import (
     Send,
     Started,
 )
-from fog_learning.core.ledger import Ledger
 from fog_learning.core.method import Method, OwnKind, Role, ledger_of
 from fog_learning.core.op_table import rows
 from fog_learning.core.registry import METHODS
+from fog_learning.core.round_log import Ledger
 from fog_learning.job.sections import JobFile
 from support.extension import offer
 

@@ -3,19 +3,19 @@
 import numpy as np
 from msgspec.structs import replace
 
-from fog_agent.core import AgentCore
-from fog_agent.monitor.config import CapturePolicy
-from fog_agent.monitor.monitor import Monitor
-from fog_agent.worker.frames import WorkerSetup
+from fog_agent.daemon.core import AgentCore
+from fog_agent.shared.capture_config import CapturePolicy
+from fog_agent.shared.frames import WorkerSetup
+from fog_agent.worker.monitor.monitor import Monitor
 from fog_common.bus.base import BrokerConfig
 from fog_common.runtime.requests import Offering
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.api.verbs import ReadLoops, StartLoop
-from fog_common.wire.inputs import Inputs
-from fog_common.wire.monitoring import CaptureState, DriftState, LabelCounts, MonitorState
-from fog_common.wire.serving import ServingState
-from fog_coordinator.models import registrar
-from fog_learning.job.drift import Drift
+from fog_common.wire.api.requests import ReadLoops, StartLoop
+from fog_common.wire.data.inputs import Inputs
+from fog_common.wire.serving.deployment import ServingState
+from fog_common.wire.serving.monitoring import CaptureState, DriftState, LabelCounts, MonitorState
+from fog_coordinator.registry import registrar
+from fog_learning.job.drift_settings import Drift
 from fog_learning.serving.inference.answered import AnsweredSample
 from fog_learning.serving.inference.arrays import array_tensor
 from support.operated import spec

@@ -17,10 +17,11 @@ from fog_common.bus.base import Connected, Received
 from fog_common.identity.invitation import Invitation
 from fog_common.identity.keyring import Keyring
 from fog_common.identity.keys import PrivateKey
-from fog_common.wire import messages, topics
-from fog_common.wire.api.verbs import EnrolNodes, Question
-from fog_common.wire.enrolment import EnrolAnswer
-from fog_common.wire.messages import Announce, Control, Heartbeat, Profile, Reply, Request
+from fog_common.wire import topics
+from fog_common.wire.api.requests import EnrolNodes, Question
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Announce, Control, Heartbeat, Profile, Reply, Request
+from fog_common.wire.security.enrolment import EnrolAnswer
 from fog_coordinator.shell import app, process, service
 from fog_coordinator.shell.config import CoordinatorConfig
 from foglearn.client import Signer

@@ -19,7 +19,7 @@ from typing import Final
 import psutil
 import pytest
 
-from fog_common.program.version import version
+from fog_common.compat.version import version
 from support.paths import ROOT
 
 BASES: Final = ROOT / "build/chroots"

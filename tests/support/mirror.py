@@ -11,11 +11,11 @@ from http.client import HTTPConnection, HTTPResponse
 from typing import Any
 from urllib.parse import urlsplit
 
-from fog_agent.http.config import HttpConfig
-from fog_agent.http.routes import InferenceApp
-from fog_agent.http.server import HttpServer
+from fog_agent.shared.http_config import HttpConfig
+from fog_agent.worker.http.routes import InferenceApp
+from fog_agent.worker.http.server import HttpServer
 from fog_common.runtime.requests import Offering
-from fog_common.wire.serving import Signature, TensorSpec
+from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_learning.serving.inference.checks import request_problem
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferReply, InferRequest
 

@@ -1,6 +1,6 @@
 """Simulated fleets that follow a trace."""
 
-from fog_sim.campaign import chaos
+from fog_lab.campaigns import chaos
 from fog_sim.costs import shares_backend
 from fog_sim.links import Fleet, MobilityModel
 from fog_sim.world import Simulation

@@ -17,9 +17,9 @@ from torch.nn.functional import elu, mse_loss
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile, job_spec
-from fog_learning.methods.marl.ops.mixing import first_mixer
-from fog_learning.methods.marl.ops.replay import drawn
-from fog_learning.methods.marl.plan import team_plan
+from fog_learning.research.marl.ops.mixing import first_mixer
+from fog_learning.research.marl.ops.replay import drawn
+from fog_learning.research.marl.plan import team_plan
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation

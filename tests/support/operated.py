@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from fog_sim.campaign import chaos
+from fog_lab.campaigns import chaos
 from fog_sim.costs import OpenBackend, standin_backend
 from fog_sim.faults import Fault, Kind, Schedule
 from fog_sim.shape import uniform

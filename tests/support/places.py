@@ -6,8 +6,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from fog_common.facts import NodeFacts
-from fog_learning.job.place import Place
+from fog_common.wire.facts import NodeFacts
+from fog_learning.job.node_profile import Place
 
 FACTS = {"bytes_s": "bandwidth_bytes_s", "memory_bytes": "memory_free_bytes"}
 """Figure of a place -> the fact that it comes from, where the names differ."""

@@ -16,7 +16,7 @@ from typing import Any
 
 import yaml
 
-from fog_common.program.ports import free_port
+from fog_common.system.ports import free_port
 from support.broker import needs
 from support.panels import DEPLOY
 

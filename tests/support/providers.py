@@ -8,8 +8,8 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.files.store import MemoryFiles
-from fog_common.wire.inputs import Scale
-from fog_common.wire.serving import EarlyExit, Release
+from fog_common.wire.data.inputs import Scale
+from fog_common.wire.serving.deployment import EarlyExit, Release
 from fog_learning.serving.export.files import model_files
 from fog_learning.serving.export.precision import with_float16, with_int8
 from fog_learning.serving.export.result import result_model

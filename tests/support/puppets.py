@@ -8,16 +8,16 @@ from typing import Any, ClassVar
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from fog_common.runtime.checkpoint_index import CheckpointIndex
-from fog_common.runtime.checkpoints import Codebook, Program
-from fog_common.runtime.consent_gate import RowGate
+from fog_common.runtime.checkpoints.index import CheckpointIndex
+from fog_common.runtime.checkpoints.record import Codebook, Program
+from fog_common.runtime.delivery.consent_gate import RowGate
 from fog_common.runtime.effects import Compute, Listen, Persist, Raised
-from fog_common.runtime.host import Host
+from fog_common.runtime.host.host import Host
 from fog_common.runtime.machine import Command, Event, Machine, PassedRows, Peer, Ref, RowMessage
 from fog_common.runtime.refs import BlobTable, Refs
 from fog_common.transfer.endpoint import Address, Arrived, Content, Endpoint, LetterRefused, PublishFrame
 from fog_common.wire import topics
-from fog_common.wire.messages import DesiredJob, Placement
+from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_sim.disk import JobDisk
 
 

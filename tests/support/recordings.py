@@ -15,21 +15,21 @@ import numpy as np
 from msgspec.structs import replace
 
 from compat.record_fleets import FLEETS, NODES, killed_job, write_photos, write_table
-from fog_agent.node.state import StateDir
-from fog_agent.policy import Policy
+from fog_agent.daemon.node.state import StateDir
+from fog_agent.shared.policy import Policy
 from fog_agent.worker.checkpoint_store import CheckpointStore
 from fog_common.files.folder import FileFolder
 from fog_common.files.project import unpack
 from fog_common.files.store import FileStore
 from fog_common.privacy.ledger import LedgerFolder
-from fog_common.runtime import checkpoints
+from fog_common.runtime.checkpoints import record
 from fog_common.runtime.machine import Blob
-from fog_common.wire.projects import ShippedProject, job_learner_files
+from fog_common.wire.files.projects import ShippedProject, job_learner_files
 from fog_coordinator.shell.journal import Journal
 from fog_coordinator.shell.restore import restore
 from fog_coordinator.state.effects import Tables
-from fog_coordinator.state.jobs import Job, decode_job
-from fog_coordinator.state.nodes import decode_node
+from fog_coordinator.state.jobs.job import Job, decode_job
+from fog_coordinator.state.nodes.node import decode_node
 from fog_learning.core.arrays import Arrays, widened
 from fog_learning.job.weights import pinned_base
 from fog_learning.protocols.star.server import Server, Tally
@@ -65,7 +65,7 @@ class Recording:
             load_dump((folder / "journal.sql").read_text(), folder / "coordinator" / "journal.sqlite")
         self.said = json.loads((folder / "ended.json").read_text())
         """The status of `ended`, as the coordinator of that commit gave it."""
-        self.checkpoints = {path: checkpoints.read(path.read_bytes(), str(path)) for path in self.checkpoint_files()}
+        self.checkpoints = {path: record.read(path.read_bytes(), str(path)) for path in self.checkpoint_files()}
 
     def checkpoint_files(self) -> list[Path]:
         return sorted(path for path in self.folder.glob(f"*/jobs/{self.killed}/saves/*/*") if path.suffix in (".save", ".replica"))

@@ -6,8 +6,8 @@ from collections import Counter
 from typing import Any
 
 from fog_common.files.store import stored_file
+from fog_common.wire.api.requests import ReadRollout
 from fog_common.wire.api.rollouts import SETTLED, RolloutStatus
-from fog_common.wire.api.verbs import ReadRollout
 from fog_coordinator.core import Core
 from fog_learning.serving.inference.messages import InferAnswer, InferReply
 from support.serving import REQUEST, ServingWorld

@@ -12,7 +12,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from fog_common.errors import ConfigError
-from fog_sim.experiments.base import ExperimentSettings, Outcome, TableRow
+from fog_lab.papers.base import ExperimentSettings, Outcome, TableRow
 from fog_sim.runs.progress import advance
 
 

@@ -18,8 +18,8 @@ from typing import Any
 import msgspec
 
 from fog_common.errors import OpError
-from fog_common.runtime.checkpoint_index import kept
-from fog_common.runtime.checkpoints import Codebook, Program
+from fog_common.runtime.checkpoints.index import kept
+from fog_common.runtime.checkpoints.record import Codebook, Program
 from fog_common.runtime.machine import (
     Blob,
     Cancel,

@@ -6,7 +6,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any
 
-from fog_common.runtime.checkpoints import Record
+from fog_common.runtime.checkpoints.record import Record
 from fog_common.runtime.machine import Command, Finish, Machine, Peer, Rewind, RoundRecord, Run, Send
 
 

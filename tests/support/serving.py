@@ -9,9 +9,9 @@ from msgspec import UNSET
 
 from fog_common.files.store import stored_file
 from fog_common.wire.api.models import ModelVersion
+from fog_common.wire.api.requests import ReadJob, SubmitJob
 from fog_common.wire.api.serving import ServerShown, ServingShown
-from fog_common.wire.api.verbs import ReadJob, SubmitJob
-from fog_common.wire.serving import Export, Signature, TensorSpec
+from fog_common.wire.serving.deployment import Export, Signature, TensorSpec
 from fog_learning.serving.inference.messages import InferAnswer, InferReply, InferRequest, InferTensor
 from foglearn.client import Client
 from foglearn.following import until_answering
@@ -28,7 +28,7 @@ def serving_job(model: str = "m", name: str = "s", **sections: Any) -> dict[str,
 def standin_version(
     content: bytes, name: str = "m", signature: Signature = SIGNATURE, memory_bytes: int = 0, memory: Any = UNSET, **fields: Any
 ) -> ModelVersion:
-    """content: see fog_sim.standins.sessions."""
+    """content: see fog_lab.testbed.standins.sessions."""
     file = stored_file(content)
     return ModelVersion(
         name=name, source=file, format="onnx", exports={"float32": Export("float32", file, signature, memory_bytes, memory=memory)}, **fields

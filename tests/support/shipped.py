@@ -6,8 +6,8 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from fog_common.wire.modules import ShippedModule
-from fog_common.wire.serving import StoredFile
+from fog_common.wire.files.modules import ShippedModule
+from fog_common.wire.serving.deployment import StoredFile
 
 SOURCE = """\
 from __future__ import annotations

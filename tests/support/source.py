@@ -17,6 +17,7 @@ PACKAGES: Final = {
     "coordinator": "fog_coordinator",
     "sim": "fog_sim",
     "api": "foglearn",
+    "lab": "fog_lab",
     "fogctl": "fogctl",
 }
 """Folder of the repository -> the package in it."""
@@ -37,7 +38,7 @@ class Module:
 
 @cache
 def product() -> dict[str, Module]:
-    """Dotted name -> module, for each file of the six packages."""
+    """Dotted name -> module, for each file of these packages."""
     modules = {}
     for folder, package in PACKAGES.items():
         for file in sorted((ROOT / folder / package).rglob("*.py")):

@@ -11,7 +11,7 @@ from torch import nn
 
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD, ModelCard, SourceInputs
-from fog_common.wire.inputs import Inputs
+from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.torch_weights import Weights, encode
 from fog_learning.job.views import View
 from fog_learning.models import resolve_model

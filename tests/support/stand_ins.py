@@ -10,9 +10,9 @@ import msgspec
 
 from fog_common.errors import WireError
 from fog_common.runtime.machine import RoundRecord
-from fog_common.wire.api.shown import shown
-from fog_common.wire.api.verbs import Body, Question
-from fog_common.wire.messages import (
+from fog_common.wire.api.json_form import shown
+from fog_common.wire.api.requests import Body, Question
+from fog_common.wire.control.messages import (
     Announce,
     Control,
     Desired,
@@ -29,15 +29,15 @@ from fog_common.wire.messages import (
     TaskState,
     WorkerState,
 )
+from fog_common.wire.control.table_delta import expanded
 from fog_common.wire.planes import Planes
-from fog_common.wire.table_delta import expanded
 from fog_common.wire.types import LARGEST
-from fog_coordinator.api import verbs
 from fog_coordinator.core import Core
+from fog_coordinator.routing import requests
 from fog_coordinator.state.effects import Answer, Effect, JournalRecord, ShareResult, Tables, Tell
-from fog_coordinator.state.job_table import Check
-from fog_coordinator.state.jobs import decode_job
-from fog_coordinator.state.rules import Rules
+from fog_coordinator.state.jobs.job import decode_job
+from fog_coordinator.state.jobs.job_table import Check
+from fog_coordinator.state.timeouts import Rules
 
 SPEC: dict[str, Any] = {"name": "digits", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": 6}}
 BOOT_S = 0.5
@@ -271,7 +271,7 @@ class World:
     def _answer(self, verb: str, arguments: dict[str, Any]) -> Reply:
         assert self.core is not None
         self._asked += 1
-        verbs.answer(self.core, self.now, "operator", f"s{self._asked}", Request(f"r{self._asked}", verb, arguments))
+        requests.answer(self.core, self.now, "operator", f"s{self._asked}", Request(f"r{self._asked}", verb, arguments))
         cut, self.cut_after = self.cut_after, None
         self.perform()
         self.cut_after = cut

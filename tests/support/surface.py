@@ -67,7 +67,7 @@ def _argument(name: str, place: int, optional: bool, many: bool) -> list[str]:
 def commands() -> Iterator[str]:
     from fog_agent.app import _parser
     from fog_coordinator.shell.app import app as coordinator
-    from fog_sim.experiments import EXPERIMENTS
+    from fog_lab.papers import EXPERIMENTS
     from fog_sim.links import PRESETS
     from fogctl.app import app as fogctl
 
@@ -105,7 +105,7 @@ def key_lines(path: str, kind: kinds.Type, old_keys: dict[str, Any], inside: tup
 
 
 def _keys(types: dict[str, Any]) -> Iterator[str]:
-    from fog_common.aliases import KEYS
+    from fog_common.compat.aliases import KEYS
 
     for path, struct in types.items():
         yield from (line.removeprefix(".").replace(" .", " ") for line in key_lines(path, kinds.type_info(struct), KEYS))
@@ -132,8 +132,8 @@ def job_keys() -> Iterator[str]:
 
 
 def configuration_keys() -> Iterator[str]:
-    from fog_agent.config import AgentConfig
-    from fog_common.aliases import JOULES_PER_BYTE
+    from fog_agent.shared.config import AgentConfig
+    from fog_common.compat.aliases import JOULES_PER_BYTE
     from fog_common.energy.model import WITHOUT_SENSOR, EnergyConfig
     from fog_common.energy.sensors import SENSORS
     from fog_common.wire.api.loops import LoopFile
@@ -150,10 +150,10 @@ def configuration_keys() -> Iterator[str]:
 
 
 def routes() -> Iterator[str]:
-    from fog_agent import scrape as agent
-    from fog_agent.http.config import HttpConfig
-    from fog_agent.http.routes import ENDPOINTS, InferenceApp
-    from fog_coordinator.shell import scrape as coordinator
+    from fog_agent.daemon import metrics_page as agent
+    from fog_agent.shared.http_config import HttpConfig
+    from fog_agent.worker.http.routes import ENDPOINTS, InferenceApp
+    from fog_coordinator.shell import metrics_page as coordinator
     from fogctl.web.operations import OPERATIONS, PREFIX
 
     with mock.patch.object(agent, "Pages") as of_agent, mock.patch.object(coordinator, "Pages") as of_coordinator:
@@ -162,7 +162,7 @@ def routes() -> Iterator[str]:
     yield from (f"agent GET {path}" for path in of_agent.call_args.args[2])
     yield from (f"coordinator GET {path}" for path in of_coordinator.call_args.args[2])
     yield from (f"ui {method} {PREFIX}{name}" for name, operation in OPERATIONS.items() for method in operation.methods)
-    with mock.patch("fog_agent.http.routes.bearer_token", return_value=b"t"):
+    with mock.patch("fog_agent.worker.http.routes.bearer_token", return_value=b"t"):
         serving = InferenceApp(mock.Mock(), HttpConfig())
     for path in ENDPOINTS:  # the refusal of another method names those that the path takes
         send = mock.AsyncMock()

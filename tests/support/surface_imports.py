@@ -2,7 +2,7 @@
 
 fog_sim.links.Fleet                   can be imported
 fog_learning.load(path, node=, *, x=) can be called so; `=`: may be left out, after `*`: by keyword only
-python -m fog_sim.campaign.chaos      can be run
+python -m fog_lab.campaigns.chaos      can be run
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from msgspec import Struct
 _CHOSEN: Final = re.compile(r"(node|pi|cloud|site|agent|hall)-\d+|\d+|[abc]|.*[/ ].*|ack_seconds_le_.*")
 """Keys that are data: names of nodes, sites and classes, and counters that a run may or may not have."""
 _BESIDE: Final = ("history[].numbers", "jobs[].recent")
-"""Fields whose entries are printed beside their siblings (`fog_common.wire.api.shown`)."""
+"""Fields whose entries are printed beside their siblings (`fog_common.wire.api.json_form`)."""
 _JOB: Final = "model: {name: mlp}\ndata: {name: digits}\ntrain: {rounds: 2}\n"
 FILES: Final = {
     "digits.yaml": "name: digits\nmethod: {name: fedavg}\nbudgets: {time_s: 600}\n" + _JOB,
@@ -132,9 +132,9 @@ class Operator:
 
 
 def _backend(job: Any, slots: dict[str, int], roster_size: int, **_: Any) -> Any:
-    from fog_coordinator.placement.planner import model_of
+    from fog_coordinator.planning.planner import model_of
+    from fog_lab.testbed.standins.integers import StandinBackend
     from fog_sim.costs import model_costs
-    from fog_sim.standins.integers import StandinBackend
 
     spec = model_of(job)
     return StandinBackend(job, slots, roster_size, size=spec.parameters // 2), model_costs(job, spec, 359, roster_size)
@@ -201,7 +201,7 @@ def serving(operator: Operator) -> None:
 
 def certificates(operator: Operator) -> None:
     """A simulated coordinator has no CA, so its answers are given."""
-    from fog_common.wire.api.verbs import ReadRevoked
+    from fog_common.wire.api.requests import ReadRevoked
 
     ticket = SimpleNamespace(node="pi-1", tier="edge", site="home", made_at=0.0, expires_at=0.0)
     revoked = ReadRevoked.body(pem="", nodes=(), unknown=())
@@ -224,12 +224,14 @@ def learning(operator: Operator) -> None:
 def looping(operator: Operator) -> None:
     """`loop demo` starts no fleet."""
     from fog_agent import app as agent
-    from foglearn.fleet.loop_demo import Accuracies, DemoResult
+    from foglearn.demo.retraining_loop import Accuracies, DemoResult
     from support.loops import LOOP, LoopWorld, MonitoredNode
 
     operator.connect(LoopWorld(operator.patch))
     Path("loop.yaml").write_text(json.dumps(LOOP))
-    operator.patch.setattr("foglearn.fleet.loop_demo.run_loop_demo", lambda *_: DemoResult("digits", 1, 1, 1, Accuracies(0, 0), Accuracies(0, 0)))
+    operator.patch.setattr(
+        "foglearn.demo.retraining_loop.run_loop_demo", lambda *_: DemoResult("digits", 1, 1, 1, Accuracies(0, 0), Accuracies(0, 0))
+    )
     operator.type("loop start loop.yaml", "loop status", "loop stop m", "loop demo")
     MonitoredNode(Path.cwd()).answer([[1, 0, 0, 0]], "a")
     Path("node.yaml").write_text("{node: pi, state_dir: .}")
@@ -257,7 +259,7 @@ def simulated(operator: Operator) -> None:
     fleet.places.return_value = {name: ("edge", "home") for name in world.nodes}
     fleet.patient_client.return_value = operator.client
     fleet.check.side_effect = KeyboardInterrupt
-    operator.patch.setattr("foglearn.fleet.unequal.UnequalFleet", lambda *_, **__: fleet)
+    operator.patch.setattr("foglearn.demo.unequal_fleet.UnequalFleet", lambda *_, **__: fleet)
     operator.patch.setattr("foglearn.result.described", lambda content, card: (content,))
     operator.type("demo --job digits.yaml --unequal --stay --ui --out demo")
 
@@ -266,7 +268,7 @@ def local(operator: Operator) -> None:
     """Commands without a coordinator. Nothing connects, and no experiment runs."""
     from fog_agent import app as agent
     from fog_coordinator.shell import app as coordinator
-    from fog_sim.experiments.base import Experiment, Outcome, ResultTable, TableRow
+    from fog_lab.papers.base import Experiment, Outcome, ResultTable, TableRow
     from fogctl import app as fogctl
     from fogctl.verbs.doctor import Check
 
@@ -275,7 +277,7 @@ def local(operator: Operator) -> None:
     patch.setattr(Experiment, "run", lambda *_: outcome)
     patch.setattr("fogctl.verbs.doctor.machine", lambda: [Check("python", "ok", "3")])
     patch.setattr("fogctl.verbs.doctor.fleet", lambda _: [])
-    patch.setattr("fog_agent.check._broker", lambda _: "answers")
+    patch.setattr("fog_agent.commands.check._broker", lambda _: "answers")
     patch.setattr("fog_coordinator.shell.migrate.is_postgresql", lambda _: True)
     patch.setattr("fog_coordinator.shell.migrate.Lease", MagicMock())
     Path("shared.yaml").write_text(f"journal: sqlite:///shared.sqlite\nstore: {{url: {Path.cwd()}}}\n")

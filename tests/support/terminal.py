@@ -17,7 +17,7 @@ import pytest
 from fog_common.bus.base import Received
 from fog_common.ids import CLOUD_SITE
 from fog_common.wire import topics
-from fog_common.wire.api.verbs import Body, Question
+from fog_common.wire.api.requests import Body, Question
 from fog_sim.coordinator import USER
 from fog_sim.lane import Port
 from fog_sim.links import WIRED

@@ -9,9 +9,10 @@ from typing import Any
 
 from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Received, Will
 from fog_common.bus.mqtt import MqttBus
-from fog_common.wire import messages, topics
-from fog_common.wire.messages import Presence
-from fog_common.wire.parts import ControlCodec
+from fog_common.wire import topics
+from fog_common.wire.control import messages
+from fog_common.wire.control.fragments import ControlCodec
+from fog_common.wire.control.messages import Presence
 from support.stand_ins import StandIn
 
 FLEET = "main"

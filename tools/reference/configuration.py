@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_agent.config import AgentConfig
+from fog_agent.shared.config import AgentConfig
 from fog_common.wire.api.loops import LoopFile
 from fog_coordinator.shell.config import CoordinatorConfig
 from fog_sim.faults import Schedule

@@ -12,7 +12,7 @@ import yaml
 from msgspec import NODEFAULT, UNSET, Struct
 
 from fog_common.config import describe
-from fog_common.field_docs import field_docs
+from fog_common.config.field_docs import field_docs
 from tools.reference import markdown
 
 INTERNAL: Final = "Do not set this"

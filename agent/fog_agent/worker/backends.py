@@ -12,18 +12,18 @@ from typing import Any
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_agent.policy import roles_on
-from fog_agent.worker.frames import UNFIT, WorkerSetup
+from fog_agent.shared.frames import UNFIT, WorkerSetup
+from fog_agent.shared.policy import roles_on
 from fog_agent.worker.hosting import slots_of
 from fog_common.disclosure import as_problem
 from fog_common.errors import Refused
 from fog_common.files.folder import FileFolder
 from fog_common.files.project import unpack
-from fog_common.runtime.peers import groups_on
-from fog_common.wire.messages import DesiredJob, TaskState, WorkerState
-from fog_common.wire.modules import pinned_modules
-from fog_common.wire.projects import STRATEGY_BARRED, ShippedProject, job_learner_files, job_strategy_files
-from fog_common.wire.serving import MeasuredMemory
+from fog_common.wire.control.messages import DesiredJob, TaskState, WorkerState
+from fog_common.wire.control.peers import groups_on
+from fog_common.wire.files.modules import pinned_modules
+from fog_common.wire.files.projects import STRATEGY_BARRED, ShippedProject, job_learner_files, job_strategy_files
+from fog_common.wire.serving.deployment import MeasuredMemory
 from fog_learning.core.backend import Backend, open_backend
 from fog_learning.core.job_checks.retrain import captured_conflict
 from fog_learning.core.registry import method_of
@@ -62,7 +62,7 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
         options["feature_cache"] = Path(setup.state_dir) / "features.sqlite"
     parent = {job.retrain.model: str(files.path(job.retrain.source.digest))} if job.retrain and job.retrain.source else {}
     if job.retrain and setup.backend == "torch":
-        from fog_agent.monitor.frozen import frozen_copy
+        from fog_agent.worker.monitor.training_snapshot import frozen_copy
         from fog_learning.training.captured import CAPTURED
 
         if slots[0] and captured_conflict(job, method_of(job)) is None:

@@ -4,7 +4,7 @@
     {state}/jobs/{job}/saves/{task}/{label}.save       (replicas of other nodes' tasks: saves/{task}/{label}.replica)
     {state}/jobs/{job}/logs/{task}/{number}.entry      (fog_agent.worker.log_folder)
 
-The blobs of a Save are written first, then its record (fog_agent.worker.folder); then both folders are fsynced. A torn
+The blobs of a Save are written first, then its record (fog_agent.worker.durable_folder); then both folders are fsynced. A torn
 file is never read, because a record counts only under its final name and if all its blobs are there with their size.
 
 Names of files come from other nodes. They are made of checked values only: the hash of a blob, the id of a task, a whole number.
@@ -27,14 +27,14 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_agent.worker.folder import DurableFolder
+from fog_agent.worker.durable_folder import DurableFolder
 from fog_agent.worker.log_folder import LogFolder
 from fog_common.buffers import MappedFile, content_digest, map_file
 from fog_common.errors import WireError
-from fog_common.program.spill import RESERVED_BYTES, spare_disk_bytes
-from fog_common.runtime import checkpoints
-from fog_common.runtime.checkpoint_index import CheckpointIndex, kept
-from fog_common.runtime.checkpoints import Record
+from fog_common.files.spill import RESERVED_BYTES, spare_disk_bytes
+from fog_common.runtime.checkpoints import record as checkpoints
+from fog_common.runtime.checkpoints.index import CheckpointIndex, kept
+from fog_common.runtime.checkpoints.record import Record
 from fog_common.runtime.effects import Persist
 from fog_common.runtime.machine import Blob
 

@@ -24,12 +24,12 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
+from fog_agent.shared.error_filter import ErrorFilter, is_private
+from fog_agent.shared.frames import State, WorkerSetup
 from fog_agent.worker import hosting
 from fog_agent.worker.checkpoint_queue import CheckpointQueue
+from fog_agent.worker.counters import UsageCounter, WorkerFigures
 from fog_agent.worker.effects import Connect, Effect, Note, Prepare, Reslot, Subscribe, Trace, Unsubscribe, Withhold
-from fog_agent.worker.error_filter import ErrorFilter, is_private
-from fog_agent.worker.figures import UsageCounter, WorkerFigures
-from fog_agent.worker.frames import State, WorkerSetup
 from fog_agent.worker.hosting import Prepared
 from fog_agent.worker.table_trust import ReadKeys, TableTrust
 from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, LinkStats, Received
@@ -37,23 +37,23 @@ from fog_common.disclosure import WITHHELD, as_problem, problem_of
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, WireError
 from fog_common.runtime.effects import Changed, Compute, Listen, Persist, Raised
-from fog_common.runtime.host import Host
+from fog_common.runtime.host.host import Host
 from fog_common.runtime.machine import Numbers
 from fog_common.runtime.requests import Respond
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.transfer.sizing import LinkRates
 from fog_common.wire import topics
-from fog_common.wire.messages import DesiredJob, WorkerState
-from fog_common.wire.parts import smallest
+from fog_common.wire.control.fragments import smallest
+from fog_common.wire.control.messages import DesiredJob, WorkerState
 from fog_common.wire.planes import Planes
-from fog_common.wire.privacy import EPSILON_SPENT
+from fog_common.wire.security.privacy import EPSILON_SPENT
 from fog_learning.core.op import no_step
 from fog_learning.core.op_table import Op
 from fog_learning.core.registry import method_of
 from fog_learning.privacy.secrets import NodeSecrets
 
 if TYPE_CHECKING:
-    from fog_agent.devices.door import DeviceDoor
+    from fog_agent.worker.devices.gateway import DeviceDoor
 
 
 def alone(table: DesiredJob, node: str, incarnation: int) -> DesiredJob:
@@ -391,7 +391,7 @@ class WorkerCore:
     def _place(self, now: float, host: Host) -> None:
         assert self.desired is not None
         if self._door is None and self.desired.deployment is not None and not self.desired.deployment.segment:
-            from fog_agent.devices.door import DeviceDoor
+            from fog_agent.worker.devices.gateway import DeviceDoor
 
             self._door = DeviceDoor(self.setup, self.desired.deployment.model, host, self._emit)
             self._effects.append(Subscribe(self._door.filters))

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from fog_agent.worker.frames import State
+from fog_agent.shared.frames import State
 from fog_common.runtime.effects import Compute, Persist, Withdraw
 from fog_common.runtime.requests import Respond
 from fog_common.transfer.endpoint import PublishFrame
-from fog_common.wire.messages import DesiredJob
+from fog_common.wire.control.messages import DesiredJob
 
 
 class Prepare(Struct, frozen=True):

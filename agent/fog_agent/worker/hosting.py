@@ -9,30 +9,30 @@ from typing import Any, Protocol
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
+from fog_agent.shared.frames import WorkerSetup
 from fog_agent.worker.effects import Note
-from fog_agent.worker.frames import WorkerSetup
+from fog_common.compat.formats import CHECKPOINT_FORMAT, FORMAT
 from fog_common.disclosure import framed, problem_of
 from fog_common.errors import FogError, OpError, WireError
 from fog_common.files.store import FileStore
-from fog_common.formats import CHECKPOINT_FORMAT, FORMAT
 from fog_common.ids import TIERS
-from fog_common.runtime.checkpoint_index import CheckpointIndex
-from fog_common.runtime.checkpoints import Codebook, Program, Record, unknown_version
-from fog_common.runtime.consent_gate import RowGate
+from fog_common.runtime.checkpoints.index import CheckpointIndex
+from fog_common.runtime.checkpoints.personalised_models import MESSAGES, OwnTerms
+from fog_common.runtime.checkpoints.record import Codebook, Program, Record, unknown_version
+from fog_common.runtime.checkpoints.task_log import TaskLog
+from fog_common.runtime.delivery.consent_gate import RowGate
 from fog_common.runtime.effects import Compute
-from fog_common.runtime.host import Host
+from fog_common.runtime.host.host import Host
 from fog_common.runtime.machine import Numbers, OpNumbers, Peer
-from fog_common.runtime.personalised_models import MESSAGES, OwnTerms
 from fog_common.runtime.refs import BlobTable, Codec, Disk, Refs
-from fog_common.runtime.task_log import TaskLog
 from fog_common.sealing.sealer import Sealer
 from fog_common.transfer.blobs import Space
 from fog_common.transfer.endpoint import Address, Endpoint, TransferLimits
 from fog_common.wire import topics
-from fog_common.wire.consent import RowPolicies, Statistic
-from fog_common.wire.inputs import ExampleSet
-from fog_common.wire.messages import DesiredJob
-from fog_common.wire.privacy import Noise
+from fog_common.wire.control.messages import DesiredJob
+from fog_common.wire.data.consent import RowPolicies, Statistic
+from fog_common.wire.data.inputs import ExampleSet
+from fog_common.wire.security.privacy import Noise
 from fog_common.wire.text import printable
 from fog_common.wire.types import FEW
 from fog_learning.core.backend import Backend, OpResult, OpRunner

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from fog_agent.worker.folder import DurableFolder
+from fog_agent.worker.durable_folder import DurableFolder
 from fog_common.transfer.crc import crc32
 
 _ENTRY: Final = re.compile(r"(0|[1-9][0-9]*)\.entry")

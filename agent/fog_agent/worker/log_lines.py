@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from fog_agent.worker.effects import Note
-from fog_common.wire.messages import TaskState, WorkerState
+from fog_common.wire.control.messages import TaskState, WorkerState
 
 QUIET_S: Final = 10.0
 """Least time between two lines on the round of a task, and between two sets of problems."""

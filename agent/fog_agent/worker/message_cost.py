@@ -1,7 +1,7 @@
 """The fixed cost of a message on this node, measured at preflight: two hosts in this process send a small blob back and forth.
 
 A message takes the whole way of a job's messages: machine, hash, frames, the MQTT client, the broker, the acknowledgement, and the thread of the
-op that it starts. Only this process's processor time counts; the agent measures the link's round trip (fog_agent.link).
+op that it starts. Only this process's processor time counts; the agent measures the link's round trip (fog_agent.daemon.link_probes).
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.bus.base import Bus, BusEvent, Connected, OnEvent, Received
-from fog_common.runtime.checkpoint_index import CheckpointIndex
-from fog_common.runtime.checkpoints import Program
+from fog_common.runtime.checkpoints.index import CheckpointIndex
+from fog_common.runtime.checkpoints.record import Program
 from fog_common.runtime.effects import Compute
-from fog_common.runtime.host import Host
+from fog_common.runtime.host.host import Host
 from fog_common.runtime.machine import Command, Delivered, Event, Machine, Peer, Ran, Ref, Run, Send, Started
 from fog_common.runtime.refs import BlobTable, Refs
 from fog_common.transfer.endpoint import Address, Endpoint, PublishFrame
 from fog_common.wire import topics
-from fog_common.wire.messages import DesiredJob, Placement
+from fog_common.wire.control.messages import DesiredJob, Placement
 
 MESSAGES: Final = 12
 BLOB_BYTES: Final = 64

@@ -7,14 +7,14 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from fog_agent.worker.frames import WorkerSetup
+from fog_agent.shared.frames import WorkerSetup
 from fog_common.disclosure import framed, problem_of
 from fog_common.errors import OpError
-from fog_common.program.durable import write_durably
 from fog_common.runtime.effects import Compute
-from fog_common.runtime.host import Host
-from fog_common.wire.messages import DesiredJob
-from fog_common.wire.own_models import owner_names
+from fog_common.runtime.host.host import Host
+from fog_common.system.durable_files import write_durably
+from fog_common.wire.control.messages import DesiredJob
+from fog_common.wire.control.personalised_models import owner_names
 from fog_learning.core.backend import Backend, OpResult
 from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import job_of

@@ -8,17 +8,17 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_agent.worker.frames import WorkerSetup
+from fog_agent.shared.frames import WorkerSetup
+from fog_common.compat.version import VERSION
 from fog_common.errors import ConfigError, FogError, WireError
 from fog_common.identity.roles import Keys
-from fog_common.program.version import VERSION
 from fog_common.sealing.grants import WRAPPING, check_grant, digest_of, terms_of
 from fog_common.sealing.sealer import Sealer, job_key
 from fog_common.sealing.vocabulary import KEY_WRAPPING, opened_inputs, sealed_examples
 from fog_common.wire import topics
-from fog_common.wire.grant import KeyGrant
-from fog_common.wire.inputs import ExampleSet, Inputs
-from fog_common.wire.messages import DesiredJob
+from fog_common.wire.control.messages import DesiredJob
+from fog_common.wire.data.inputs import ExampleSet, Inputs
+from fog_common.wire.security.job_key import KeyGrant
 from fog_common.wire.versions import SEALS_SINCE
 
 EARLIER_S: Final = 60.0

@@ -4,7 +4,7 @@
 
 There is one thread each for the bus, for ops, for the disk and for frames of the daemon. The first three pass their events to the core
 themselves, one at a time, and perform its effects (ADR 26). The main thread does so for timers and for the frames of the daemon.
-A worker that serves takes requests on the thread that asks, and has further ways to run ops (fog_agent.worker.lanes).
+A worker that serves takes requests on the thread that asks, and has further ways to run ops (fog_agent.worker.op_threads).
 """
 
 from __future__ import annotations
@@ -29,59 +29,59 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_agent.http.errors import HttpError
-from fog_agent.monitor.feedback import feedback_refusal
-from fog_agent.node import probes, withheld_errors
-from fog_agent.worker import hosting, pipe
+from fog_agent.shared import hardware_probes, pipe, withheld_errors
+from fog_agent.shared.frames import Assign, LinkTerms, State, Stop, Throttle, WorkerSetup
+from fog_agent.worker import hosting
 from fog_agent.worker.backends import first_backend, with_providers
 from fog_agent.worker.checkpoint_store import CheckpointStore, CheckpointThread, Saved, SaveRefused, SaveUnfit, save_seconds
 from fog_agent.worker.core import WorkerCore
 from fog_agent.worker.effects import Connect, Note, Prepare, PublishReply, Reslot, Subscribe, TakeLabels, Trace, Unsubscribe, Withhold
-from fog_agent.worker.frames import Assign, LinkTerms, State, Stop, Throttle, WorkerSetup
 from fog_agent.worker.hosting import Prepared
-from fog_agent.worker.lanes import BUS_SHORT_S, Lender, OpLanes, Soon
 from fog_agent.worker.log_lines import LogLines
 from fog_agent.worker.message_cost import message_seconds
+from fog_agent.worker.monitor.feedback import feedback_refusal
+from fog_agent.worker.op_threads import BUS_SHORT_S, Lender, OpLanes, Soon
 from fog_agent.worker.opqueue import OpDone, OpFailed
+from fog_agent.worker.pending_requests import NO_TASK, Tickets
 from fog_agent.worker.personalised_model import keep, write_model
-from fog_agent.worker.tickets import NO_TASK, Tickets
+from fog_agent.worker.request_errors import HttpError
 from fog_common.bus.base import Bus, BusEvent, Connected, Denied, Disconnected, LinkStats, OnEvent, Received
 from fog_common.bus.mqtt import MqttBus
-from fog_common.deprecation import old_names
+from fog_common.compat.deprecation import old_names
 from fog_common.disclosure import named_problem_of, problem_of
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, OpError, TooLarge
 from fog_common.files.folder import FileFolder
+from fog_common.files.spill import SpillFolder
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.roles import Keys
-from fog_common.program import child
-from fog_common.program.heap import keep_freed_memory, release_spare, return_freed_memory
-from fog_common.program.logs import log_to_stderr
-from fog_common.program.spill import SpillFolder
+from fog_common.runtime.checkpoints.personalised_models import KEEP
 from fog_common.runtime.effects import Compute, Persist, Withdraw
-from fog_common.runtime.host import Host
-from fog_common.runtime.personalised_models import KEEP
+from fog_common.runtime.host.host import Host
 from fog_common.runtime.requests import Offering, Requested, Respond
+from fog_common.system import child_process
+from fog_common.system.heap import keep_freed_memory, release_spare, return_freed_memory
+from fog_common.system.logs import log_to_stderr
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire import topics
-from fog_common.wire.link import LINK_RECEIVED, LINK_SENT, TransferState
-from fog_common.wire.messages import DesiredJob
+from fog_common.wire.control.link import LINK_RECEIVED, LINK_SENT, TransferState
+from fog_common.wire.control.messages import DesiredJob
 from fog_common.wire.planes import WRITTEN
-from fog_common.wire.serving import Deployment
+from fog_common.wire.serving.deployment import Deployment
 from fog_learning.core.backend import Backend
 from fog_learning.core.registry import plan_of
 from fog_learning.serving.inference.messages import InferReply, InferRequest
 from fog_learning.training.pacing import Pacer
 
 if TYPE_CHECKING:
-    from fog_agent.http.frontend import HttpFrontend
-    from fog_agent.monitor.monitor import Monitor
+    from fog_agent.worker.http.frontend import HttpFrontend
+    from fog_agent.worker.monitor.monitor import Monitor
     from fog_learning.privacy.guard import PrivacyGuard
 
 
 def measured_speed(setup: WorkerSetup, backend: Backend, folder: Path, connect: Callable[[OnEvent], Bus]) -> dict[str, float]:
     """Gauges for placement: the standard op, slowed by `duty` and the CPU quota, a message and a Save; {} if the backend measures nothing."""
-    whole, quota = backend.speed(), probes.cpu_quota()
+    whole, quota = backend.speed(), hardware_probes.cpu_quota()
     if whole is None:
         return {}
     speed = replace(
@@ -90,7 +90,7 @@ def measured_speed(setup: WorkerSetup, backend: Backend, folder: Path, connect: 
         save_s=save_seconds(folder),
     )
     with contextlib.suppress(OSError):
-        probes.save_speed(Path(setup.state_dir), speed)
+        hardware_probes.save_speed(Path(setup.state_dir), speed)
     return speed.gauges()
 
 
@@ -199,7 +199,7 @@ class Worker:
         self.handle(event, Lender(self._connection.line.after_read, BUS_SHORT_S, again=False) if serves else None)
 
     def ask(self, request: InferRequest, on_reply: Callable[[InferReply], None], soon: Soon | None = None) -> None:
-        """See fog_agent.http.worker_interface."""
+        """See fog_agent.worker.http.worker_interface."""
         with self._turn:
             if self._ended.is_set():
                 on_reply(NO_TASK)
@@ -350,8 +350,8 @@ class Worker:
         if problems := hosting.preflight(job, backend, {peer.role for peer in desired.placement.tasks if peer.node == setup.node}):
             return problems
         if job.privacy.protects:
+            from fog_common.crypto.aes_support import has_aes
             from fog_common.privacy.ledger import LedgerFolder
-            from fog_common.sealing.processor import has_aes
             from fog_learning.privacy.guard import PrivacyGuard
 
             (own, slots), secrets = hosting.slots_of(desired, setup.node), self.core.secrets(os.urandom, has_aes())
@@ -375,7 +375,7 @@ class Worker:
         assert host is not None
         self._start_monitor(host)
         if setup.http is not None:
-            from fog_agent.http.frontend import HttpFrontend
+            from fog_agent.worker.http.frontend import HttpFrontend
 
             self._http = HttpFrontend(self, setup.http)
             self._http.open()
@@ -417,7 +417,7 @@ class Worker:
         assert self._prepared is not None and self.core.desired is not None
         if (deployment := self.core.desired.deployment) is None or deployment.segment:
             return
-        from fog_agent.monitor.monitor import Monitor
+        from fog_agent.worker.monitor.monitor import Monitor
 
         def look(most: int) -> tuple[Any, Offering, Deployment | None]:
             with self._turn:
@@ -448,7 +448,7 @@ class Worker:
             self._http.open()  # its port may have become free
             report = State(self._http.reported(report.state, self._setup.metrics), report.urgent)
         if self._setup.metrics:
-            report.state.counters["cpu_seconds"] = child.process_time()
+            report.state.counters["cpu_seconds"] = child_process.process_time()
             if self._space is not None:
                 report.state.counters[WRITTEN] = float(self._store.written_bytes + self._space.written_bytes)
             report.state.gauges["rss_bytes"] = self._rss_bytes()
@@ -456,11 +456,11 @@ class Worker:
             pipe.send(self._sock, self._with_link(report))
 
     def _joules(self) -> Parts:
-        return self._setup.power.work(child.process_time(), sum(self.core.sent.values()), sum(self.core.received.values()))
+        return self._setup.power.work(child_process.process_time(), sum(self.core.sent.values()), sum(self.core.received.values()))
 
     def _spare_memory(self) -> int:
         self._memory = (0.0, -inf)
-        return min(probes.memory_bytes()[1], self._setup.memory_bytes - int(self._rss_bytes()))
+        return min(hardware_probes.memory_bytes()[1], self._setup.memory_bytes - int(self._rss_bytes()))
 
     def _rss_bytes(self) -> float:
         read, at = self._memory
@@ -521,7 +521,7 @@ class Worker:
 
 def _op_time() -> float:
     """CPU seconds of this thread, and of the process of a Learner or a provider for which it waits."""
-    return time.thread_time() + child.children_time()
+    return time.thread_time() + child_process.children_time()
 
 
 def _read_keys(identity: IdentityConfig) -> Keys:

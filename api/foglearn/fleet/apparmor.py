@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Final
 
 from fog_common.errors import ConfigError, Refused
-from fog_common.program.credentials import write_whole
-from fog_common.program.units import present
+from fog_common.system.credentials import write_whole
+from fog_common.system.systemd_units import present
 from foglearn.fleet.mosquitto import CRL_FILE, OWN_FOLDER
 
 ROOT: Final = Path("/")

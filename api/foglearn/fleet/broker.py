@@ -29,9 +29,9 @@ from typing import Final, Literal
 import psutil
 
 from fog_common.errors import Unreachable
-from fog_common.program.child import environment
-from fog_common.program.logs import last_lines
-from fog_common.program.ports import HOST, free_port
+from fog_common.system.child_process import environment
+from fog_common.system.logs import last_lines
+from fog_common.system.ports import HOST, free_port
 from foglearn.fleet import apparmor
 from foglearn.fleet.mosquitto import QUOTAS
 

@@ -15,12 +15,12 @@ from typing import Any, Final, Literal
 import yaml
 
 from fog_common import config
-from fog_common.editing import flowing, replaced
+from fog_common.config.editing import flowing, replaced
 from fog_common.errors import ConfigError
 from fog_common.identity.roles import HolderKind
 from fog_common.ids import COORDINATOR
-from fog_common.program.credentials import write_whole
-from fog_common.program.ports import HOST
+from fog_common.system.credentials import write_whole
+from fog_common.system.ports import HOST
 from fog_coordinator.shell.config import RabbitMQConfig
 from foglearn.fleet import mosquitto, rabbitmq, roster, site_folder
 from foglearn.fleet.broker import find_mosquitto

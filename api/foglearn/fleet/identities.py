@@ -15,7 +15,7 @@ from fog_common.identity.authority import Authority
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.keys import certificate_text, key_text, new_key, point_of, read_certificate, read_key
 from fog_common.identity.roles import HolderKind
-from fog_common.program.credentials import write_whole
+from fog_common.system.credentials import write_whole
 
 CA_FILE: Final = "ca.crt"
 CA_KEY_FILE: Final = "ca.key"

@@ -1,6 +1,6 @@
 """A whole fleet on this machine: broker, coordinator, agents, each a real process. For `fogctl demo`, benchmarks, chaos and tests.
 
-Every child is tethered to this process (fog_common.program.tether), so that no process is left running even after kill -9.
+Every child is tethered to this process (fog_common.system.tether), so that no process is left running even after kill -9.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 import msgspec
 
-from fog_agent.supervised import exit_reason
+from fog_agent.daemon.supervised_job import exit_reason
 from fog_common.bus.base import BrokerConfig
+from fog_common.cli.extras import require_extra
+from fog_common.crypto.code_signing import public_line
 from fog_common.errors import ConfigError, JobFailed, TimedOut, Unreachable
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.roles import HolderKind
 from fog_common.ids import CLOUD_SITE, COORDINATOR, is_id
-from fog_common.program.child import environment
-from fog_common.program.extras import require_extra
-from fog_common.program.logs import last_lines
-from fog_common.program.ports import free_port
-from fog_common.program.tether import tethered
-from fog_common.signing import public_line
+from fog_common.system.child_process import environment
+from fog_common.system.logs import last_lines
+from fog_common.system.ports import free_port
+from fog_common.system.tether import tethered
+from fog_common.wire.api.requests import ListNodes
 from fog_common.wire.api.states import ONLINE
-from fog_common.wire.api.verbs import ListNodes
 from foglearn.client import Client
 from foglearn.fleet.broker import Broker
 from foglearn.fleet.identities import Identities
@@ -235,7 +235,9 @@ class LocalFleet:
 
     def start_spawner(self) -> None:
         """Start the process that has imported torch and forks the workers."""
-        self.spawn("spawner", [sys.executable, "-m", "fog_agent.process.spawner", "--socket", str(self._spawner_socket)], stdin=subprocess.PIPE)
+        self.spawn(
+            "spawner", [sys.executable, "-m", "fog_agent.daemon.process.spawner", "--socket", str(self._spawner_socket)], stdin=subprocess.PIPE
+        )
 
     def start_agent(self, node: str, **options: Any) -> None:
         """options: keys of this agent's configuration alone."""
@@ -399,7 +401,7 @@ def _is_short(process: psutil.Process) -> bool:
     import psutil
 
     try:
-        return not {"fog_learning.data.contents", "fog_agent.node.unsealing"}.isdisjoint(process.cmdline())
+        return not {"fog_learning.data.contents", "fog_agent.daemon.node.unsealing"}.isdisjoint(process.cmdline())
     except psutil.NoSuchProcess:
         return True
 

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, Self
 from fog_common.errors import ConfigError
 from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.wire import topics
-from fog_coordinator.state.user_directories import COMMANDS, RESPONSES
+from fog_coordinator.security.user_directories import COMMANDS, RESPONSES
 
 ITERATIONS: Final = 101
 """Number of iterations of mosquitto_passwd; 192 random bits need no more."""

@@ -13,7 +13,7 @@ from typing import Final
 
 from fog_common.errors import ConfigError
 from fog_common.ids import COORDINATOR
-from fog_common.program.credentials import write_whole
+from fog_common.system.credentials import write_whole
 from fog_coordinator.shell.config import RabbitMQConfig
 from fog_coordinator.shell.rabbitmq import RESOURCES, topic_permissions
 from foglearn.fleet.identities import Identities

@@ -7,12 +7,12 @@ import pwd
 from pathlib import Path
 from typing import Final
 
-from fog_agent import install as agent
-from fog_agent.config import load_config
+from fog_agent.commands import install as agent
+from fog_agent.shared.config import load_config
 from fog_common.errors import ConfigError, Refused
 from fog_common.identity.files import NAMED_KEYS
-from fog_common.program.credentials import write_whole
-from fog_common.program.units import ETC, Unit, named_files, present
+from fog_common.system.credentials import write_whole
+from fog_common.system.systemd_units import ETC, Unit, named_files, present
 from fog_coordinator.shell import install as coordinator
 from foglearn.fleet import apparmor
 from foglearn.fleet.mosquitto import find_plugin

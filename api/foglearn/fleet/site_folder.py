@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from fog_common.errors import ConfigError
-from fog_common.program.credentials import write_whole
+from fog_common.system.credentials import write_whole
 from foglearn.fleet import mosquitto
 from foglearn.fleet.identities import CA_FILE, Identities
 from foglearn.fleet.mosquitto import Listeners

@@ -9,8 +9,8 @@ from typing import Any, ClassVar, Final
 from bench.chaos.serving.model import NAME
 from bench.chaos.serving.stage import Stage
 from bench.chaos.serving.verdict import STRUCK
-from fog_common.wire.api.verbs import ReadJob, SubmitJob
-from foglearn.fleet.proxy import Proxy, ProxyLink
+from fog_common.wire.api.requests import ReadJob, SubmitJob
+from foglearn.demo.bad_network import Proxy, ProxyLink
 
 SLOW_DUTY: Final = 0.01
 SLOW_LINK_S: Final = 0.05

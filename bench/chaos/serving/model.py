@@ -10,7 +10,7 @@ from blake3 import blake3
 from numpy.typing import NDArray
 
 from fog_common.wire.api.jobs import CARD, ModelCard
-from fog_common.wire.inputs import Inputs
+from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.arrays import Arrays
 from fog_learning.models import resolve_model
 

@@ -30,9 +30,9 @@ from bench.chaos.serving.model import NAME, right_digest, rows_of
 from bench.chaos.serving.stage import PATIENCE_S, Stage, runs
 from bench.chaos.serving.verdict import STRUCK, Reply
 from fog_common.errors import FogError
-from fog_common.wire.api.verbs import ReadJob
+from fog_common.wire.api.requests import ReadJob
+from fog_lab.testbed.tls_fleet import TlsFleet
 from foglearn.client import Client
-from foglearn.fleet.tls_fleet import TlsFleet
 
 LIMIT_S: Final = 10.0
 

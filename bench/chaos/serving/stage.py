@@ -15,10 +15,10 @@ from bench.chaos.serving.model import NAME, result_file
 from bench.chaos.serving.verdict import SPARED, STRUCK, Episode
 from fog_common.errors import FogError, TimedOut
 from fog_common.files.folder import FileFolder
-from fog_common.program.ports import free_port
+from fog_common.system.ports import free_port
 from fog_common.wire.api.models import ModelVersion
+from fog_common.wire.api.requests import DrainNode, PushModel, ReadJob, ReadModel, ReadPush, ReadRollout, StartRollout, SteerRollout, SubmitJob
 from fog_common.wire.api.rollouts import SETTLED
-from fog_common.wire.api.verbs import DrainNode, PushModel, ReadJob, ReadModel, ReadPush, ReadRollout, StartRollout, SteerRollout, SubmitJob
 from foglearn.client import Client
 from foglearn.files import upload
 from foglearn.fleet.local_fleet import LocalFleet

@@ -16,8 +16,8 @@ from bench.peers.network import ON_NODES, SERVER_ADDRESS, listens
 from bench.peers.systems.base import PORT, System
 from bench.peers.workloads import SEED
 from fog_common.errors import Unreachable
+from fog_common.wire.api.requests import ListNodes, ReadJob
 from fog_common.wire.api.states import ENDED, FAILED, ONLINE
-from fog_common.wire.api.verbs import ListNodes, ReadJob
 from foglearn.client import Client
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.settings import settings

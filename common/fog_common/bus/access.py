@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from fog_common.bus.base import BrokerConfig
-from fog_common.program.credentials import credential
+from fog_common.system.credentials import credential
 
 HEADER_ROOM: Final = 1024
 """Bytes of the broker's packet limit that are left for the topic and the MQTT header."""

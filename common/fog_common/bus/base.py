@@ -9,7 +9,7 @@ from typing import Annotated, Protocol
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from fog_common.program.broker import endpoint, misplaced
+from fog_common.bus.address import endpoint, misplaced
 
 
 @dataclass(frozen=True, slots=True)

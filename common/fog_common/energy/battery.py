@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from fog_common.backports import Self
+from fog_common.compat.backports import Self
 from fog_common.energy.model import EnergyConfig
 from fog_common.energy.reader import ON_MAINS, Covers
-from fog_common.energy.sysfs import number, text
+from fog_common.system.sysfs import number, text
 
 HOLD_S: Final = 600.0
 """A battery that discharges and shows the same charge for longer is not to be believed."""

@@ -1,4 +1,4 @@
-"""The energy model without radio states, for programs that import it by its old names (`fog_common.aliases`)."""
+"""The energy model without radio states, for programs that import it by its old names (`fog_common.compat.aliases`)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_common.aliases import JOULES_PER_BYTE
+from fog_common.compat.aliases import JOULES_PER_BYTE
 from fog_common.energy import hardware
 from fog_common.energy.model import EnergyConfig, Parts, Positive
 

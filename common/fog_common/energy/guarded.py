@@ -6,7 +6,7 @@ import math
 from functools import partial
 
 from fog_common.energy.reader import IMPLAUSIBLE, MOST_W, NO_READING, NoReading, Reader
-from fog_common.program.errand import Errand
+from fog_common.system.guarded_calls import Errand
 
 
 class Guarded:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from fog_common.backports import Self
+from fog_common.compat.backports import Self
 from fog_common.energy.model import EnergyConfig
 from fog_common.energy.reader import Integral
-from fog_common.energy.sysfs import number, product, text
+from fog_common.system.sysfs import number, product, text
 
 TOTAL_RAILS: Final = ("VDD_IN", "POM_5V_IN")
 """Labels of the rail that is the whole board; the others are parts of it and are not added."""

@@ -11,7 +11,7 @@ from fog_common.energy.model import EnergyConfig, Parts
 from fog_common.energy.reader import ON_MAINS, Reader
 from fog_common.energy.sensors import Search
 from fog_common.energy.tail import Tail
-from fog_common.program.errand import STUCK_S
+from fog_common.system.guarded_calls import STUCK_S
 from fog_common.telemetry.metrics import UNDIVIDED, USES, joules
 
 FALL_S: Final = 15.0

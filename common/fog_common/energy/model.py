@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 from msgspec import Meta, Struct
 from msgspec.structs import astuple
 
-from fog_common.deprecation import old_names
+from fog_common.compat.deprecation import old_names
 from fog_common.energy.hardware import Board, BoardName, Radio, RadioName, board_of, radio_of
 
 Positive = Annotated[float, Meta(ge=0)]

@@ -12,11 +12,11 @@ import weakref
 from pathlib import Path
 from typing import Final
 
-from fog_common.backports import Self
+from fog_common.compat.backports import Self
 from fog_common.energy.model import EnergyConfig
 from fog_common.energy.reader import Covers, Integral, NoReading
-from fog_common.program.board import has_nvidia_driver
-from fog_common.program.child import environment
+from fog_common.system.board import has_nvidia_driver
+from fog_common.system.child_process import environment
 
 LIBRARY: Final = "libnvidia-ml.so.1"
 CALL_S: Final = 30

@@ -9,10 +9,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from fog_common.backports import Self
+from fog_common.compat.backports import Self
 from fog_common.energy.model import EnergyConfig, PmicFit
 from fog_common.energy.reader import Integral, NoReading
-from fog_common.program.board import is_pi5
+from fog_common.system.board import is_pi5
 
 _RAIL = re.compile(r"^\s*(\w+)_([AV])\s+(?:current|volt)\(\d+\)=(\d+(?:\.\d+)?)[AV]\s*$", re.MULTILINE)
 RETRY_EVERY: Final = 12

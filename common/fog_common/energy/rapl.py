@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from fog_common.backports import Self
+from fog_common.compat.backports import Self
 from fog_common.energy.model import EnergyConfig
 from fog_common.energy.reader import Covers
-from fog_common.energy.sysfs import number, text
+from fog_common.system.sysfs import number, text
 
 
 class Rapl:

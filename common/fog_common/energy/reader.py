@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, Literal, Protocol
 
-from fog_common.backports import Self
+from fog_common.compat.backports import Self
 from fog_common.energy.model import EnergyConfig
 from fog_common.errors import FogError
 

@@ -15,7 +15,7 @@ from fog_common.energy.pmic import Pmic
 from fog_common.energy.rapl import Rapl
 from fog_common.energy.reader import Reader, Sensor
 from fog_common.errors import ConfigError
-from fog_common.program.errand import Errand
+from fog_common.system.guarded_calls import Errand
 
 SENSORS: Final[dict[str, type[Sensor]]] = {
     "pmic": Pmic,

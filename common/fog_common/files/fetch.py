@@ -14,9 +14,9 @@ from fog_common.files.check import DigestCheck
 from fog_common.files.piece import IncomingPiece, WholePiece, next_serial
 from fog_common.files.sealed import REFUSED_PIECE, SPOOL_BYTES, PieceTerms, spool, spool_name
 from fog_common.files.store import DISK_FULL, FileStore, lack_of_room, partial_name, unwritable
-from fog_common.wire import pieces
-from fog_common.wire.pieces import LEAST_PIECE_BYTES, MOST_PIECE_BYTES, NoPiece, PieceLack, PieceQuery
-from fog_common.wire.serving import StoredFile
+from fog_common.wire.files import chunks
+from fog_common.wire.files.chunks import LEAST_PIECE_BYTES, MOST_PIECE_BYTES, NoPiece, PieceLack, PieceQuery
+from fog_common.wire.serving.deployment import StoredFile
 
 FIRST_PIECE_BYTES: Final = 64 << 10
 PIECE_S: Final = 1.0
@@ -126,7 +126,7 @@ class FileFetch:
 
     def on_frame(self, now: float, payload: bytes) -> None:
         """Any payload of the sender. WireError for a malformed message."""
-        piece, message = self._piece, pieces.decode(payload)
+        piece, message = self._piece, chunks.decode(payload)
         if piece is None or self.ended:
             return
         if message is not None:
@@ -221,7 +221,7 @@ class FileFetch:
         self._ask(now, self._piece)
 
     def _ask(self, now: float, piece: IncomingPiece) -> None:
-        self._out.append(pieces.encode(piece.query))
+        self._out.append(chunks.encode(piece.query))
         self._due = now + min(max(REPEAT_S, (now - self.progress_at) / 2), REPEAT_MAX_S)
 
     def _check_on(self, now: float, check: DigestCheck) -> None:

@@ -11,8 +11,8 @@ from typing import Final
 
 from fog_common.buffers import pieces
 from fog_common.files.store import stored_file
-from fog_common.program.durable import adopt
-from fog_common.wire.serving import StoredFile
+from fog_common.system.durable_files import adopt
+from fog_common.wire.serving.deployment import StoredFile
 
 _NAME: Final = re.compile(r"[0-9a-f]{64}(\.[a-z0-9]+)?")
 

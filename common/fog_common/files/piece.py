@@ -15,8 +15,8 @@ from fog_common.ids import CLOUD_SITE
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.transfer.endpoint import Address, Arrived, BlobMeta, Content, Endpoint, PublishFrame, TransferLimits
 from fog_common.wire import topics
-from fog_common.wire.parts import smallest
-from fog_common.wire.pieces import MAX_QUERY_BYTES, MOST_PIECE_BYTES, PieceQuery
+from fog_common.wire.control.fragments import smallest
+from fog_common.wire.files.chunks import MAX_QUERY_BYTES, MOST_PIECE_BYTES, PieceQuery
 
 _PEER: Final = Address("peer", CLOUD_SITE, "cloud", topics.FILES)
 _ME: Final = replace(_PEER, node="me")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from fog_common.errors import Refused
 from fog_common.files.store import stored_file
-from fog_common.wire.projects import MAX_NAME_BYTES, MAX_PROJECT_BYTES, MAX_PROJECT_FILES, ShippedProject
+from fog_common.wire.files.projects import MAX_NAME_BYTES, MAX_PROJECT_BYTES, MAX_PROJECT_FILES, ShippedProject
 
 
 def is_safe_name(name: str) -> bool:

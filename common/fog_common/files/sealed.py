@@ -14,7 +14,7 @@ from fog_common.files.store import FileStore, partial_name, unwritable
 from fog_common.identity.parcels import WRAP_BYTES, packed, unpacked
 from fog_common.identity.roles import Holder, HolderKind, Keys
 from fog_common.ids import COORDINATOR
-from fog_common.wire.proofs import SealedParcel
+from fog_common.wire.security.signatures import SealedParcel
 
 PARCEL_BYTES: Final = 4096
 """By which a sealed piece is longer than its content, at most."""

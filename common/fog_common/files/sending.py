@@ -12,8 +12,8 @@ from typing import Final
 from fog_common.errors import WireError
 from fog_common.files.piece import OutgoingPiece, next_serial
 from fog_common.files.sealed import PieceSeal
-from fog_common.wire import pieces
-from fog_common.wire.pieces import NoPiece, PieceLack, PieceQuery
+from fog_common.wire.files import chunks
+from fog_common.wire.files.chunks import NoPiece, PieceLack, PieceQuery
 
 ROOM_BYTES: Final = 32 << 20
 """Of all pieces on their way, besides SHARE_BYTES for each receiver."""
@@ -40,7 +40,7 @@ class PieceSender:
 
         WireError for a message that is dropped.
         """
-        message, piece = pieces.decode(payload), self._pieces.get(receiver)
+        message, piece = chunks.decode(payload), self._pieces.get(receiver)
         if isinstance(message, NoPiece):
             raise WireError("an answer to no query", "not_allowed")
         if message is None:
@@ -65,7 +65,7 @@ class PieceSender:
         share = min(ROOM_BYTES // (len(self._pieces) + 1), (ROOM_BYTES - self.held_bytes) // 4)
         content = read(query.digest, query.offset, min(query.length, max(SHARE_BYTES, share)))
         if isinstance(content, str) or not content:
-            return [pieces.encode(NoPiece(query.ticket, content if isinstance(content, str) else "damaged"))]
+            return [chunks.encode(NoPiece(query.ticket, content if isinstance(content, str) else "damaged"))]
         if seal is not None:
             content = seal(query.digest, query.offset, content)
         self._incarnation = next_serial(now, self._incarnation)

@@ -7,7 +7,7 @@ from typing import Final, Protocol
 
 from fog_common.buffers import content_digest
 from fog_common.errors import FogError
-from fog_common.wire.serving import StoredFile
+from fog_common.wire.serving.deployment import StoredFile
 
 SPARE_BYTES: Final = 32_000_000
 """Room on the disk that is left to journal, Saves and logs."""

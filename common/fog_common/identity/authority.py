@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from fog_common.backports import Self
+from fog_common.compat.backports import Self
 from fog_common.errors import ConfigError
 from fog_common.identity.keys import PrivateKey, new_key, public_key_of, read_certificate, read_key
 from fog_common.identity.roles import HolderKind

@@ -10,8 +10,8 @@ from fog_common.errors import WireError
 from fog_common.identity.parcels import packed, unpacked
 from fog_common.identity.roles import Holder, Keys
 from fog_common.ids import COORDINATOR
-from fog_common.wire.messages import Reply, Request
-from fog_common.wire.proofs import CoordinatorStamp, RequestProof, SealedParcel
+from fog_common.wire.control.messages import Reply, Request
+from fog_common.wire.security.signatures import CoordinatorStamp, RequestProof, SealedParcel
 
 
 class StampedReply(Struct, frozen=True):

@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.program.credentials import beside, credential
+from fog_common.system.credentials import beside, credential
 
 C = TypeVar("C", bound=Struct)
 FILE_KEYS: Final = {"broker": ("tls_ca", "tls_cert", "tls_key"), "identity": ("ca", "certificate", "key")}

@@ -11,13 +11,13 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.x509.oid import NameOID
 
-from fog_common.backports import Self
+from fog_common.compat.backports import Self
+from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.errors import ConfigError, WireError
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.files import certificate_in
 from fog_common.identity.keys import PrivateKey, derived, new_key, point_of, public_key_of, read_certificate, read_key
 from fog_common.identity.roles import Holder, HolderKind
-from fog_common.sealing.primitives import PRIMITIVES
 
 POINT_BYTES: Final = 33
 _SIGNATURE: Final = ec.ECDSA(hashes.SHA256())

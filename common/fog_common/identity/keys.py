@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from fog_common.errors import ConfigError, WireError
 from fog_common.identity.files import certificate_in
-from fog_common.program.credentials import credential
+from fog_common.system.credentials import credential
 
 PrivateKey = ec.EllipticCurvePrivateKey
 

@@ -9,7 +9,7 @@ from blake3 import blake3
 
 from fog_common.errors import WireError
 from fog_common.identity.roles import Holder, HolderKind, Keys
-from fog_common.wire.proofs import SealedParcel
+from fog_common.wire.security.signatures import SealedParcel
 
 WRAP_BYTES: Final = 49
 """By which `SealedParcel.wrapped` is longer than its content."""

@@ -7,7 +7,7 @@ from typing import Literal, Protocol
 
 from msgspec import Struct
 
-from fog_common.sealing.cipher import Primitives
+from fog_common.crypto.cipher import Primitives
 
 HolderKind = Literal["coordinator", "broker", "bridge", "node", "operator", "device"]
 

@@ -13,7 +13,7 @@ from math import log, log1p
 from typing import Final
 
 from fog_common.privacy.accountant import ORDERS, step_rdp
-from fog_common.wire.privacy import LINEAGE_ORDERS, NAMES_KEPT, LineageAccount
+from fog_common.wire.security.privacy import LINEAGE_ORDERS, NAMES_KEPT, LineageAccount
 from fog_common.wire.types import LARGEST
 
 MIN_STEP_RDP: Final = 1e-13

@@ -19,8 +19,8 @@ from msgspec import Meta, Struct
 from fog_common.errors import FogError, Refused
 from fog_common.privacy.accountant import Charge, epsilon
 from fog_common.privacy.budget import DELTA, PrivacyBudget
-from fog_common.program.durable import sync_folder, write_durably
-from fog_common.wire.privacy import LedgerState, Unit
+from fog_common.system.durable_files import sync_folder, write_durably
+from fog_common.wire.security.privacy import LedgerState, Unit
 from fog_common.wire.types import FEW, LARGEST, Whole
 
 HEADER: Final = {"foglearn_ledger": 1}

@@ -8,11 +8,11 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.errors import WireError
-from fog_common.runtime.checkpoints import Record, check_names
+from fog_common.runtime.checkpoints.record import Record, check_names
 from fog_common.runtime.machine import Blob, Handle, Numbers, Ref, RoundRecord, Tag
 from fog_common.runtime.requests import Respond
 from fog_common.transfer.endpoint import PublishFrame
-from fog_common.wire.own_models import OwnLack
+from fog_common.wire.control.personalised_models import OwnLack
 from fog_common.wire.types import FEW, MANY, Label, SlotNumber, Task, Text, Word
 
 HOST: Final = "@host"
@@ -87,7 +87,7 @@ class Replica(Struct, frozen=True, tag="Replica", omit_defaults=True):
     more: bool = False
     base: Label = -1
     packed: bytes = b""
-    """The Save as its difference to the receiver's copy with the label `base` (fog_common.runtime.delta_replicas); `record` only names it then."""
+    """The Save as its difference to the receiver's copy with the label `base` (fog_common.runtime.replicas.deltas); `record` only names it then."""
 
 
 class Fetch(Struct, frozen=True, tag="Fetch", omit_defaults=True):

@@ -5,7 +5,7 @@
 
 A machine sees refs and numbers, never tensors (but see RunOn), sockets, clocks, threads or logs. `now` is seconds of job time, which is
 stored in `Save` and continues from there. Randomness is a function of (seed, slot, step). The same machines run live
-and simulated. Contract of the host (fog_common.runtime.host):
+and simulated. Contract of the host (fog_common.runtime.host.host):
 
 - events of one task come one at a time; commands are performed in the order they are returned;
 - the ops of one task run in the order of their `Run` commands, each ends as `Ran` or `Failed` with its tag;
@@ -26,14 +26,14 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct
 
-from fog_common.backports import Self
-from fog_common.facts import NodeLink
-from fog_common.runtime.peers import Peer as Peer  # noqa: PLC0414 - machines import all from here
+from fog_common.compat.backports import Self
 from fog_common.runtime.requests import Deployed, Dismissed, Offering, Requested, Respond
-from fog_common.runtime.slots import Slots
 from fog_common.telemetry.metrics import Reason
-from fog_common.wire.pairs import PackedPairs
-from fog_common.wire.serving import ServingState
+from fog_common.wire.control.pair_matrix import PackedPairs
+from fog_common.wire.control.peers import Peer as Peer  # noqa: PLC0414 - machines import all from here
+from fog_common.wire.control.slots import Slots
+from fog_common.wire.facts import NodeLink
+from fog_common.wire.serving.deployment import ServingState
 from fog_common.wire.types import (
     FEW,
     MANY,
@@ -83,7 +83,7 @@ Ref = Blob | Handle
 
 
 class RowMessage(Struct, frozen=True):
-    """Base of messages that carry rows of a node's data. Hosts pass them on only with consent (fog_common.wire.consent)."""
+    """Base of messages that carry rows of a node's data. Hosts pass them on only with consent (fog_common.wire.data.consent)."""
 
 
 class PassedRows(RowMessage, frozen=True):

@@ -10,9 +10,9 @@ from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 import msgspec
 from msgspec import Struct
 
-from fog_common.facts import NodeLink
 from fog_common.runtime.machine import Blob, Handle, Peer, Ref, RoundRecord, Waiting
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
+from fog_common.wire.facts import NodeLink
 
 T = TypeVar("T")
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from fog_common.wire.serving import Deployment, Signature
+from fog_common.wire.serving.deployment import Deployment, Signature
 
 
 class Deployed(Struct, frozen=True, tag="Deployed"):

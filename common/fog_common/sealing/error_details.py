@@ -12,7 +12,7 @@ from fog_common.errors import WireError
 from fog_common.identity.parcels import packed, unpacked
 from fog_common.identity.roles import Holder, Keys
 from fog_common.sealing.vocabulary import JobName
-from fog_common.wire.proofs import SealedParcel
+from fog_common.wire.security.signatures import SealedParcel
 
 MAX_ERRORS: Final = 5
 MAX_LENGTH: Final = 1000

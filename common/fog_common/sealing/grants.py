@@ -12,9 +12,9 @@ from msgspec.structs import astuple, fields, replace
 
 from fog_common.errors import WireError
 from fog_common.identity.roles import Keys
-from fog_common.wire.grant import KeyGrant
-from fog_common.wire.messages import DesiredJob
-from fog_common.wire.serving import Deployment, Release
+from fog_common.wire.control.messages import DesiredJob
+from fog_common.wire.security.job_key import KeyGrant
+from fog_common.wire.serving.deployment import Deployment, Release
 
 WRAPPING: Final = b"foglearn job key"
 USER_WRAPPING: Final = b"foglearn key of an ingress user"

@@ -16,8 +16,8 @@ from typing import Final, get_args
 
 from msgspec import Struct
 
+from fog_common.crypto.cipher import NONCE_BYTES, TAG_BYTES, Cipher, CipherName, Primitives
 from fog_common.errors import WireError
-from fog_common.sealing.cipher import NONCE_BYTES, TAG_BYTES, Cipher, CipherName, Primitives
 from fog_common.wire.tensors import Buffer
 from fog_common.wire.topics import SESSION_MARK, Route
 

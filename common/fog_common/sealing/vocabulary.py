@@ -9,11 +9,11 @@ from blake3 import blake3
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from fog_common.crypto.cipher import KEY_BYTES, NONCE_BYTES, TAG_BYTES, CipherName, Primitives
 from fog_common.errors import WireError
 from fog_common.identity.parcels import packed, unpacked
 from fog_common.identity.roles import Holder, Keys
-from fog_common.sealing.cipher import KEY_BYTES, NONCE_BYTES, TAG_BYTES, CipherName, Primitives
-from fog_common.wire.inputs import ExampleSet, Inputs
+from fog_common.wire.data.inputs import ExampleSet, Inputs
 from fog_common.wire.types import Words
 
 Vocabulary = tuple[Words, ...]

@@ -14,7 +14,7 @@ from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct
 
-from fog_common.wire.link import LinkReport
+from fog_common.wire.control.link import LinkReport
 from fog_common.wire.planes import WRITTEN
 
 Value = float

@@ -18,7 +18,7 @@ SPEED_GAUGES: Final = {
 
 
 class Speed(Struct, frozen=True):
-    """Measurements of a preflight, for placement; fog_common.facts.NodeFacts describes the fields. None: not measured."""
+    """Measurements of a preflight, for placement; fog_common.wire.facts.NodeFacts describes the fields. None: not measured."""
 
     flops: float | None = None
     op_s: float | None = None

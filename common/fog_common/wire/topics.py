@@ -3,7 +3,7 @@
 The last level of an inbox is its kind: `ctl` (control messages, daemon and coordinator), `bulk~{job}` (frames of
 fog_common.transfer for the job's worker on that node; for the coordinator, of any job), `reply~{session}` and
 `bulk~{session}` (fogctl), `files` and `files~{session}` (stored files, see fog_common.files), `infer~{model}` and
-`answer~{model}` (plain requests of devices and their replies, see fog_agent.devices), `enrol` (a node that joins, see fog_common.wire.enrolment).
+`answer~{model}` (plain requests of devices and their replies, see fog_agent.worker.devices), `enrol` (a node that joins, see fog_common.wire.security.enrolment).
 {sender} is the connection's user: the broker's ACL enforces it.
 """
 
@@ -52,7 +52,7 @@ CONTROL: Final = "ctl"
 ENROL: Final = "enrol"
 ALL_SITES: Final = "all"
 SESSION_MARK: Final = "~"
-"""Between user and session in the name of a peer (fog_common.runtime.sessions); topics have the user alone."""
+"""Between user and session in the name of a peer (fog_common.runtime.delivery.ingress_sessions); topics have the user alone."""
 
 
 class Route(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from fog_common.program.version import VERSION
+from fog_common.compat.version import VERSION
 
 OLDEST_PEER: Final = "0.1.0"
 """Oldest agent with which this coordinator works, and oldest coordinator with which this agent does."""

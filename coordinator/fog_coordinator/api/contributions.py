@@ -7,7 +7,7 @@ from msgspec import UNSET, UnsetType
 from fog_common.wire.api.contributions import ContributionReport, NodeContribution
 from fog_coordinator.api.usage import by_node
 from fog_coordinator.core import Core
-from fog_coordinator.state.job_table import Entry
+from fog_coordinator.state.jobs.job_table import Entry
 from fog_learning.core.job_checks.adaptive import valued_metric
 
 

@@ -9,14 +9,14 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.jobs import JobEvent, JobLog
 from fog_common.wire.api.logs import WorkerLog
+from fog_common.wire.api.requests import ReadLog, ReadWorkerLog
 from fog_common.wire.api.states import ENDED, OFFLINE
-from fog_common.wire.api.verbs import ReadLog, ReadWorkerLog
-from fog_common.wire.logs import PIECE_BYTES, LogCursor
+from fog_common.wire.control.logs import PIECE_BYTES, LogCursor
 from fog_common.wire.text import listed, printable
 from fog_coordinator.core import Core
-from fog_coordinator.state.history import LOG_LINES
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.jobs.history import LOG_LINES
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.nodes.node import Node
 
 SILENT_S: Final = 5.0
 """Wait for a node's piece after which the reader is told of it."""

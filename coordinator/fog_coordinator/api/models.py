@@ -9,13 +9,13 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, FogError, Refused
 from fog_common.wire.api.models import LATEST, ModelDetails, ModelList, ModelRemoved, ModelRow, ModelTagged, ModelVersion, Pushed, split_reference
-from fog_common.wire.api.verbs import PushModel, PushModule, PushWeights, ReadModel, ReadPush, TagModel
-from fog_common.wire.serving import StoredFile
+from fog_common.wire.api.requests import PushModel, PushModule, PushWeights, ReadModel, ReadPush, TagModel
+from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.core import Core
-from fog_coordinator.models.lineage import with_version_privacy
-from fog_coordinator.models.modules import check_model_name
-from fog_coordinator.models.registry import NoExport
-from fog_coordinator.models.uses import model_uses
+from fog_coordinator.registry.lineage import with_version_privacy
+from fog_coordinator.registry.modules import check_model_name
+from fog_coordinator.registry.registry import NoExport
+from fog_coordinator.registry.uses import model_uses
 from fog_coordinator.state.effects import CheckModel
 
 MOST_TAGS: Final = 16

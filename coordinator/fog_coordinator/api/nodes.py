@@ -10,11 +10,11 @@ from fog_common.wire.api.fleet import NodeDetails, NodeSummary, WorkerShown
 from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.clocks import AGREE_S, lead_text
 from fog_common.wire.versions import cannot_seal
-from fog_coordinator.api.servers import provider_shown
+from fog_coordinator.api.serving_status import provider_shown
 from fog_coordinator.core import Core
 from fog_coordinator.placement.disk import free_disk_bytes
-from fog_coordinator.state.nodes import Node
-from fog_coordinator.state.seats import Seat
+from fog_coordinator.state.jobs.assignments import Seat
+from fog_coordinator.state.nodes.node import Node
 
 
 def node_summary(core: Core, now: float, node: Node) -> NodeSummary:

@@ -8,12 +8,12 @@ import msgspec
 
 from fog_common.privacy.error_bar import metric_names
 from fog_common.wire.api.fleet import PlaneBytes, Top, TopJob, TopNode
-from fog_coordinator.api import status
+from fog_coordinator.api import job_status
 from fog_coordinator.api.sources import extremes
 from fog_coordinator.api.usage import energy
 from fog_coordinator.core import Core
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.nodes.node import Node
 
 MAX_JOBS: Final = 50
 ROUNDS: Final = 40
@@ -23,7 +23,7 @@ GAUGES: Final = ("cpu_ratio", "memory_used_bytes", "temperature_celsius", "batte
 
 def overview(core: Core, now: float) -> Top:
     """Nodes by name, jobs newest first."""
-    jobs = [job for job in core.book.jobs if status.is_recent(job, now)]
+    jobs = [job for job in core.book.jobs if job_status.is_recent(job, now)]
     jobs.sort(key=lambda job: -job.order)
     live = {entry.job.id for entry in core.book.live}
     return Top(
@@ -53,13 +53,13 @@ def _node(live: set[str], node: Node) -> TopNode:
 def _job(core: Core, now: float, job: Job) -> TopJob:
     history, sent = core.book[job.id].history, job.sent()
     rounds = [history.rounds[number].record.numbers for number in sorted(history.rounds)[-ROUNDS:]]
-    summary = status.summary(core, now, job)
+    summary = job_status.summary(core, now, job)
     names = metric_names((figure.name for figure in summary.headline), history.names)
     return TopJob(
         **msgspec.structs.asdict(summary),
         recent={name: tuple(numbers.get(name) for numbers in rounds) for name in names},
         bytes=PlaneBytes(up=sent.up, down=sent.down, d2d=sent.d2d, cast=sent.cast),
         energy_j=energy(job),
-        budgets=tuple(use.body() for use in status.uses(core, job, now)),
+        budgets=tuple(use.body() for use in job_status.uses(core, job, now)),
         sources=extremes(core.book[job.id]),
     )

@@ -8,37 +8,38 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, Refused
-from fog_common.facts import NodeLink
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.plans import DryRun, Measured, PlannedTask, PlanPart, PlanReport, PlanShown, StepBytes
 from fog_common.wire.api.states import FINISHED
+from fog_common.wire.facts import NodeLink
 from fog_coordinator.api.row_movement import row_places
 from fog_coordinator.api.usage import RoundSums, energy
 from fog_coordinator.core import Core
-from fog_coordinator.lifecycle import admission
-from fog_coordinator.lifecycle.pinning import pin
-from fog_coordinator.placement import choice, planner
+from fog_coordinator.jobs import admission
+from fog_coordinator.jobs.version_pinning import pin
+from fog_coordinator.placement import choice
 from fog_coordinator.placement.auto_tree import explain_tree
 from fog_coordinator.placement.consent import rows_stay
-from fog_coordinator.placement.cost import compute_s
 from fog_coordinator.placement.disk import disk_need
 from fog_coordinator.placement.eligible import TaskNeeds, eligible, occupied, where_of
-from fog_coordinator.placement.free import free_tasks
-from fog_coordinator.placement.planner import Plan
 from fog_coordinator.placement.tree import heads_with_data
-from fog_coordinator.serving.helpers import HelperPool
+from fog_coordinator.planning import planner
+from fog_coordinator.planning.cost import compute_s
+from fog_coordinator.planning.free_tasks import free_tasks
+from fog_coordinator.planning.planner import Plan
 from fog_coordinator.serving.lifecycle import check_service
+from fog_coordinator.serving.segment_nodes import HelperPool
 from fog_coordinator.serving.versions import cutting_of
-from fog_coordinator.state.history import History
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.registry import Registry
-from fog_coordinator.state.troubles import merged
+from fog_coordinator.state.jobs.history import History
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.node_lists import merged
+from fog_coordinator.state.nodes.node_table import Registry
 from fog_learning.compression.auto.chooser import SchemeChooser
 from fog_learning.core.costs.traffic import Count
 from fog_learning.core.method import Method
 from fog_learning.core.registry import resolve_method
 from fog_learning.data.known import known_value_bytes
-from fog_learning.job.place import Place
+from fog_learning.job.node_profile import Place
 from fog_learning.job.sections import JobFile, Placing
 from fog_learning.protocols.rounds.local_steps import steps_in
 

@@ -11,17 +11,17 @@ from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError, Refused
+from fog_common.wire.api.requests import ReadRollout, StartRollout, SteerRollout
 from fog_common.wire.api.rollouts import RolloutPolicy, RolloutStatus
 from fog_common.wire.api.states import ENDED, RUNNING
-from fog_common.wire.api.verbs import ReadRollout, StartRollout, SteerRollout
 from fog_coordinator.core import Core
-from fog_coordinator.serving.candidate import check_label_gate, checked_candidate
-from fog_coordinator.serving.director import node_report
-from fog_coordinator.serving.gates import gate_results, label_results
-from fog_coordinator.serving.rollout import FORWARD, Rollout
-from fog_coordinator.serving.state import Serving
-from fog_coordinator.serving.wording import further_back, rollout_advice, rollout_line
-from fog_coordinator.state.jobs import Job
+from fog_coordinator.serving.rollout_candidate import check_label_gate, checked_candidate
+from fog_coordinator.serving.rollout_controller import node_report
+from fog_coordinator.serving.rollout_text import further_back, rollout_advice, rollout_line
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.serving.rollout import FORWARD, Rollout
+from fog_coordinator.state.serving.rollout_gates import gate_results, label_results
+from fog_coordinator.state.serving.served import Serving
 
 
 def read_rollout(core: Core, now: float, question: ReadRollout) -> RolloutStatus:

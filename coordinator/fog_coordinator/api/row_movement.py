@@ -8,19 +8,19 @@ from math import prod
 from typing import Final
 
 from fog_common.errors import ConfigError
-from fog_common.facts import NodeLink
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.row_movement import RowCosts, RowFlow, RowPlace, RowsMoved
-from fog_common.wire.consent import RowTerms, Sharer
-from fog_coordinator.placement import planner
+from fog_common.wire.data.consent import RowTerms, Sharer
+from fog_common.wire.facts import NodeLink
 from fog_coordinator.placement.consent import row_terms
-from fog_coordinator.placement.cost import compute_s
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.registry import Registry
+from fog_coordinator.planning import planner
+from fog_coordinator.planning.cost import compute_s
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.nodes.node_table import Registry
 from fog_learning.core.costs.demands import TRAIN, UPDATE_FLOPS, Phase, value_bytes
 from fog_learning.core.evaluation_sums import credible
 from fog_learning.data.known import known_value_bytes
-from fog_learning.job.place import Place
+from fog_learning.job.node_profile import Place
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.offload.movement.costs import PARTS, PLANNED, SPENT, by_pair
 

@@ -8,8 +8,8 @@ from msgspec import UNSET
 
 from fog_common.errors import ConfigError
 from fog_common.wire.text import listed
-from fog_coordinator.lifecycle.privacy import group_size, summing_clusters
-from fog_coordinator.state.job_table import Entry
+from fog_coordinator.preflight.privacy import group_size, summing_clusters
+from fog_coordinator.state.jobs.job_table import Entry
 from fog_learning.core.evaluation_sums import credible
 from fog_learning.core.method import evaluated_by
 from fog_learning.job.privacy import SMALLEST_GROUP

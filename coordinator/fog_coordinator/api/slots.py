@@ -12,12 +12,12 @@ from msgspec import UNSET, UnsetType
 
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.slots import AdaptedRating, EvaluatedPeer, NodeRatings, OwnModelShown, PairsShown, PeerModelShown, SlotRounds, SlotShown
-from fog_common.wire.own_models import owner_names
-from fog_common.wire.pairs import pair_matrix
-from fog_coordinator.api.headline import headline
-from fog_coordinator.state.history import History, times_named
-from fog_coordinator.state.job_table import Entry
-from fog_coordinator.state.jobs import Job
+from fog_common.wire.control.pair_matrix import pair_matrix
+from fog_common.wire.control.personalised_models import owner_names
+from fog_coordinator.api.primary_metrics import headline
+from fog_coordinator.state.jobs.history import History, times_named
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_table import Entry
 from fog_learning.core.class_counts import LARGEST
 from fog_learning.core.evaluation_sums import OWN, credible
 from fog_learning.protocols.rounds.adapting import adapted_name

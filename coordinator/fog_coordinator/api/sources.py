@@ -6,10 +6,10 @@ The root of the job tells the numbers: one that cannot be counts as unknown, and
 from __future__ import annotations
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.slots import Slots
 from fog_common.wire.api.jobs import SourceShown
-from fog_coordinator.api.headline import headline
-from fog_coordinator.state.job_table import Entry
+from fog_common.wire.control.slots import Slots
+from fog_coordinator.api.primary_metrics import headline
+from fog_coordinator.state.jobs.job_table import Entry
 from fog_learning.core.class_counts import LARGEST
 from fog_learning.core.evaluation_sums import credible
 from fog_learning.core.source_contributions import ADDS, SHARE

@@ -9,13 +9,13 @@ from msgspec.structs import replace
 from fog_common.errors import Refused
 from fog_common.wire.api.fleet import TreeEntry
 from fog_common.wire.api.states import UNKNOWN
-from fog_coordinator.api import status
+from fog_coordinator.api import job_status
 from fog_coordinator.core import Core
-from fog_coordinator.lifecycle.admission import trial
+from fog_coordinator.jobs.admission import trial
 from fog_coordinator.placement import simple, tree
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node
-from fog_coordinator.state.seats import Seat
+from fog_coordinator.state.jobs.assignments import Seat
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile, Nodes, Topology
 
@@ -23,7 +23,7 @@ from fog_learning.job.sections import JobFile, Nodes, Topology
 def of_job(core: Core, job: Job) -> list[TreeEntry]:
     """One entry per task, parents before children; before the job is placed as it would be placed now."""
     if job.seats:
-        notes = status.notes(core, job)
+        notes = job_status.notes(core, job)
         return [replace(entry, note=notes[entry.id]) for entry in of_seats(core, job.seats)]
     entry = core.book[job.id]
     return of_file(core, entry.file, entry.method, job.roster)

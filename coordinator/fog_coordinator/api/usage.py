@@ -16,8 +16,8 @@ from fog_common.wire.api.jobs import Completeness, Energy
 from fog_common.wire.api.states import ENDED
 from fog_common.wire.types import LARGEST
 from fog_coordinator.core import Core
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.usage import UsageSpan
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.usage import UsageSpan
 
 
 class RoundSums(Struct, frozen=True, gc=False):

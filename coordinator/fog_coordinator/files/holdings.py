@@ -13,10 +13,10 @@ from fog_common.files.sending import PieceSender
 from fog_common.files.store import FileStore, digest_in
 from fog_common.identity.roles import Holder
 from fog_common.wire.api.files import UploadState
-from fog_common.wire.pieces import PieceLack
-from fog_common.wire.serving import StoredFile
-from fog_coordinator.accounts.rate_limit import RateLimit
+from fog_common.wire.files.chunks import PieceLack
+from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.files.uploads import FilePeer, Uploads
+from fog_coordinator.security.rate_limit import RateLimit
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import EffectQueue, EraseFiles
 

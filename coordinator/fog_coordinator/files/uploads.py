@@ -11,7 +11,7 @@ from fog_common.files.fetch import FileFetch
 from fog_common.files.sealed import PieceTerms
 from fog_common.files.store import FileStore
 from fog_common.wire.api.files import MOST_FILE_BYTES, UploadState
-from fog_common.wire.serving import StoredFile
+from fog_common.wire.serving.deployment import StoredFile
 
 MOST_AT_ONCE: Final = 8
 MOST_UNCLAIMED: Final = 100

@@ -12,18 +12,18 @@ from collections.abc import Iterable, Mapping
 from msgspec import UNSET
 
 from fog_common.wire.api.states import OFFLINE, RUNNING
-from fog_common.wire.projects import STRATEGY_BARRED
-from fog_coordinator.lifecycle.consistency import misfit
-from fog_coordinator.moves.live import finishes
+from fog_common.wire.files.projects import STRATEGY_BARRED
+from fog_coordinator.moves.live_workers import finishes
 from fog_coordinator.moves.recovery import holders, inherited_at, newest, recovery
 from fog_coordinator.placement import tree
 from fog_coordinator.placement.eligible import barred, eligible, is_there, note_refusal, refusals, refused, task_of, worker_of
 from fog_coordinator.placement.simple import best
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node
-from fog_coordinator.state.registry import Registry
-from fog_coordinator.state.rules import READY, Rules
-from fog_coordinator.state.seats import Seat
+from fog_coordinator.preflight.consistency import misfit
+from fog_coordinator.state.jobs.assignments import Seat
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.timeouts import READY, Rules
 
 # -- places --------------------------------------------------------------------------------
 

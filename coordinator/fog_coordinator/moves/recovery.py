@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from msgspec import Struct, convert
 
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node
-from fog_coordinator.state.registry import Registry
-from fog_coordinator.state.rules import NOTHING, Rules
-from fog_coordinator.state.seats import Seat
+from fog_coordinator.state.jobs.assignments import Seat
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.timeouts import NOTHING, Rules
 from fog_learning.job.privacy import Privacy
 
 

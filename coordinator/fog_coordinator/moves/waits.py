@@ -10,16 +10,16 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-from fog_coordinator.lifecycle.preflight import lacking
-from fog_coordinator.moves.live import finished_by, given_up_at
+from fog_coordinator.moves.live_workers import finished_by, given_up_at
 from fog_coordinator.moves.recovery import gone_since, inherited_at, recovery
 from fog_coordinator.placement.eligible import absent, refusals, task_of, worker_of
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node
-from fog_coordinator.state.registry import Registry
-from fog_coordinator.state.rules import Rules
-from fog_coordinator.state.seats import Seat
-from fog_coordinator.state.troubles import merged
+from fog_coordinator.preflight.readiness import lacking
+from fog_coordinator.state.jobs.assignments import Seat
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.node_lists import merged
+from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.timeouts import Rules
 
 MOST_REASONS: Final = 4
 WaitKind = Literal[

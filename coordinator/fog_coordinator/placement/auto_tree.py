@@ -11,14 +11,14 @@ from msgspec.structs import replace
 
 from fog_common.wire.text import listed
 from fog_coordinator.placement import choice, simple, tree
-from fog_coordinator.placement.cost import value
 from fog_coordinator.placement.eligible import TaskNeeds, refusals, task_of, where_of
-from fog_coordinator.placement.tree_cost import Parents, TreeCosts, round_work
-from fog_coordinator.placement.tree_search import TreeSearch
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node
-from fog_coordinator.state.registry import Registry
-from fog_coordinator.state.seats import Seat
+from fog_coordinator.planning.cost import value
+from fog_coordinator.planning.tree_cost import Parents, TreeCosts, round_work
+from fog_coordinator.planning.tree_search import TreeSearch
+from fog_coordinator.state.jobs.assignments import Seat
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.nodes.node_table import Registry
 from fog_learning.core.job_checks.adaptive import keeps_first_tree
 from fog_learning.job.objectives import Cost
 from fog_learning.job.sections import JobFile, Placing, Topology

@@ -11,16 +11,16 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_coordinator.placement import planner
 from fog_coordinator.placement.eligible import described
-from fog_coordinator.placement.free import MOST_ASSIGNMENTS, FreeTask, worker_bytes
-from fog_coordinator.placement.greedy import room_for_all
-from fog_coordinator.placement.planner import Plan
 from fog_coordinator.placement.simple import rank
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node
+from fog_coordinator.planning import planner
+from fog_coordinator.planning.free_tasks import MOST_ASSIGNMENTS, FreeTask, worker_bytes
+from fog_coordinator.planning.greedy import room_for_all
+from fog_coordinator.planning.planner import Plan
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.method import Method
-from fog_learning.job.place import Place
+from fog_learning.job.node_profile import Place
 from fog_learning.job.sections import JobFile, Placing
 
 

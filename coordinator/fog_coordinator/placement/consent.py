@@ -1,4 +1,4 @@
-"""Between which nodes of a job its rows may move. Pure; the answer itself is `fog_common.wire.consent`."""
+"""Between which nodes of a job its rows may move. Pure; the answer itself is `fog_common.wire.data.consent`."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import Final
 import msgspec
 
 from fog_common.wire.api.plans import RowsStay
-from fog_common.wire.consent import RowTerms, Sharer, row_refusal
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.registry import Registry
+from fog_common.wire.data.consent import RowTerms, Sharer, row_refusal
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.nodes.node_table import Registry
 from fog_learning.job.sections import Privacy
 
 MOST_NAMED: Final = 20

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from fog_common.errors import ConfigError
-from fog_coordinator.placement import planner
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node
+from fog_coordinator.planning import planner
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.costs.large import checkpoint_bytes, sent_bytes
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import method_of

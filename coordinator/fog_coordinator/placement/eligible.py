@@ -17,23 +17,23 @@ from msgspec import Struct
 from fog_common.errors import ConfigError
 from fog_common.wire.api.states import OFFLINE, ONLINE, PLACED
 from fog_common.wire.api.trust import Right
-from fog_common.wire.messages import Profile, TaskState, WorkerState
+from fog_common.wire.control.messages import Profile, TaskState, WorkerState
 from fog_common.wire.versions import cannot_seal, cannot_serve_strings
-from fog_coordinator.lifecycle.consistency import misfit
-from fog_coordinator.placement import planner
 from fog_coordinator.placement.disk import free_disk_bytes, root_bytes
-from fog_coordinator.placement.free import worker_bytes
-from fog_coordinator.serving.state import ServedVersion
-from fog_coordinator.state.jobs import Job, Refuser
-from fog_coordinator.state.nodes import Node
-from fog_coordinator.state.registry import Registry
-from fog_coordinator.state.rules import READY, REFUSED, Rules
-from fog_coordinator.state.seats import Seat, kind_of
-from fog_coordinator.state.troubles import cut
+from fog_coordinator.planning import planner
+from fog_coordinator.planning.free_tasks import worker_bytes
+from fog_coordinator.preflight.consistency import misfit
+from fog_coordinator.state.jobs.assignments import Seat, kind_of
+from fog_coordinator.state.jobs.job import Job, Refuser
+from fog_coordinator.state.node_lists import cut
+from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.serving.served import ServedVersion
+from fog_coordinator.state.timeouts import READY, REFUSED, Rules
 from fog_learning.core.costs.demands import LIGHT_BYTES, WORKER_BYTES
 from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of
-from fog_learning.job.place import Place
+from fog_learning.job.node_profile import Place
 from fog_learning.job.sections import JobFile, Nodes, Placing, Where
 from fog_learning.models.groups import job_of
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from fog_common.wire.text import listed
-from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.nodes.node import Node
 from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import group_of
 

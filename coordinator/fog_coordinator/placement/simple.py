@@ -10,10 +10,10 @@ from functools import cache
 from typing import Any
 
 from fog_common.ids import TIERS
-from fog_coordinator.placement.free import FreeTask
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node
-from fog_coordinator.state.seats import Seat
+from fog_coordinator.planning.free_tasks import FreeTask
+from fog_coordinator.state.jobs.assignments import Seat
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.method import Method
 from fog_learning.job.sections import Nodes
 

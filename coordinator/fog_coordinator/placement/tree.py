@@ -17,9 +17,9 @@ from typing import Any, Final
 from msgspec import Struct, convert
 
 from fog_common.ids import CLOUD_SITE, TIERS
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node
-from fog_coordinator.state.seats import Seat
+from fog_coordinator.state.jobs.assignments import Seat
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.method import Role
 from fog_learning.job.sections import Layer, Topology
 

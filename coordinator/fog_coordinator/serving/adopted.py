@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from fog_common.wire.api.rollouts import RolloutPhase, RolloutPolicy
-from fog_common.wire.serving import Deployment
-from fog_coordinator.serving.cuts import CutChoice, Cutting, EntryCuts
-from fog_coordinator.serving.rollout import NodeTrial, Rollout
-from fog_coordinator.serving.state import NodeMemory, ServedVersion, Serving
-from fog_coordinator.state.jobs import Job
+from fog_common.wire.serving.deployment import Deployment
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.serving.rollout import NodeTrial, Rollout
+from fog_coordinator.state.serving.served import NodeMemory, ServedVersion, Serving
+from fog_coordinator.state.serving.splits import CutChoice, Cutting, EntryCuts
 
 FORGOTTEN: Final = "the reason was lost with the coordinator's journal"
 

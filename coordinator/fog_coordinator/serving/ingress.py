@@ -10,15 +10,15 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.identity.roles import Holder
 from fog_common.wire.api.inference import InferenceRoute, InferenceTarget
 from fog_common.wire.api.models import split_reference
+from fog_common.wire.api.requests import OpenInference
 from fog_common.wire.api.states import PAUSED
-from fog_common.wire.api.verbs import OpenInference
 from fog_common.wire.text import printable
 from fog_common.wire.topics import SESSION_MARK
-from fog_coordinator.lifecycle.fleet_state import FleetState
-from fog_coordinator.serving.reports import serving_state
-from fog_coordinator.state.callers import REMEDY
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.operators import Operators
+from fog_coordinator.fleet.fleet_state import FleetState
+from fog_coordinator.security.operators import Operators
+from fog_coordinator.security.signed_requests import REMEDY
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.serving.reports import serving_state
 
 USERS: Final = 100
 """Ingress peers of a job; a further one replaces the first, which is admitted again when it asks."""

@@ -12,18 +12,18 @@ from collections.abc import Iterator
 from fog_common.errors import FogError, Refused
 from fog_common.wire.api.states import FAILED, PREPARING, QUEUED, RUNNING, WAITING
 from fog_common.wire.text import listed
-from fog_coordinator.lifecycle.fleet_state import FleetState
-from fog_coordinator.lifecycle.preflight import lacking
-from fog_coordinator.models.registry import ModelRegistry
+from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.placement import simple
 from fog_coordinator.placement.eligible import is_there
+from fog_coordinator.preflight.readiness import lacking
+from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.serving.members import first_seats
-from fog_coordinator.serving.state import Serving
 from fog_coordinator.serving.versions import cutting_of, served_version
-from fog_coordinator.state.job_table import JobTable
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.registry import Registry
-from fog_coordinator.state.troubles import cut
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_table import JobTable
+from fog_coordinator.state.node_lists import cut
+from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.serving.served import Serving
 from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import JobFile
 

@@ -10,17 +10,17 @@ from collections.abc import Collection, Iterable, Sequence
 
 from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.text import listed
-from fog_coordinator.lifecycle.fleet_state import FleetState
+from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.placement import simple
 from fog_coordinator.placement.eligible import Refusal, TaskNeeds, note_refusal, refusals, refused
 from fog_coordinator.serving.memory import fitted_batch
-from fog_coordinator.serving.state import NodeMemory
-from fog_coordinator.state.job_table import Entry
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node
-from fog_coordinator.state.registry import Registry
-from fog_coordinator.state.seats import Seat
-from fog_coordinator.state.troubles import merged
+from fog_coordinator.state.jobs.assignments import Seat
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_table import Entry
+from fog_coordinator.state.node_lists import merged
+from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.serving.served import NodeMemory
 from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
 

@@ -6,10 +6,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fog_common.wire.serving import MeasuredMemory
-from fog_coordinator.serving.state import NodeMemory
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node
+from fog_common.wire.serving.deployment import MeasuredMemory
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.serving.served import NodeMemory
 from fog_learning.core.costs.demands import SERVING_BYTES
 
 MARGIN: Final = 1.1

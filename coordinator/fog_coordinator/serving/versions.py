@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.serving import EarlyExit, Export, Precision
-from fog_coordinator.models.registry import ModelRegistry, NoExport
-from fog_coordinator.serving.cuts import Cutting
-from fog_coordinator.serving.state import ServedVersion, Serving
+from fog_common.wire.serving.deployment import EarlyExit, Export, Precision
+from fog_coordinator.registry.registry import ModelRegistry, NoExport
+from fog_coordinator.state.serving.served import ServedVersion, Serving
+from fog_coordinator.state.serving.splits import Cutting
 from fog_learning.core.registry import plan_of
 from fog_learning.job.sections import JobFile
 from fog_learning.serving.exits.choice import chosen_exits

@@ -16,17 +16,17 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 from msgspec.structs import asdict, replace
 
+from fog_common.bus.address import address
 from fog_common.bus.tls import check_plain_text, tls_context
-from fog_common.deprecation import old_names
+from fog_common.cli import error_exit, json_envelope, standard_streams
+from fog_common.cli.extras import require_extra
+from fog_common.cli.help_text import ProgramGroup
+from fog_common.compat.deprecation import old_names
+from fog_common.compat.version import version
 from fog_common.errors import ConfigError, Refused
 from fog_common.ids import checked_id
-from fog_common.program import envelope, guard, streams
-from fog_common.program.broker import address
-from fog_common.program.extras import require_extra
-from fog_common.program.inbox import stop_on_signals
-from fog_common.program.logs import log_to_stderr
-from fog_common.program.usage import ProgramGroup
-from fog_common.program.version import version
+from fog_common.system.inbox import stop_on_signals
+from fog_common.system.logs import log_to_stderr
 from fog_coordinator.shell.config import CoordinatorConfig, load_config, read_config, state_dir
 from fog_coordinator.shell.object_store import open_store, trouble
 from fog_coordinator.state.credentials import Credentials
@@ -95,7 +95,7 @@ def check(config: File = None, broker: Broker = None, fleet: Fleet = None, state
             rows = _checked_rows(settings, folder)
         broker_at, nodes, jobs = settings.broker.where, rows["nodes"], rows["jobs"]
         if json:
-            typer.echo(envelope.ok({"fleet": settings.fleet, "broker": broker_at, "state_dir": str(folder), "nodes": nodes, "jobs": jobs}))
+            typer.echo(json_envelope.ok({"fleet": settings.fleet, "broker": broker_at, "state_dir": str(folder), "nodes": nodes, "jobs": jobs}))
             return 0
         typer.echo(f"ok: fleet {settings.fleet}, broker {broker_at}, state in {folder}")
         typer.echo(f"    {nodes} nodes, {jobs} jobs in the journal")
@@ -136,7 +136,7 @@ def backup(
     manifest = back_up(file, settings, config, folder)
     data = {"file": str(file), "size_bytes": file.stat().st_size, **asdict(manifest)}
     hint = "keep it secret, and on another machine" if config else "it lacks the configuration and its keys; pass --config to include them"
-    typer.echo(envelope.ok(data) if json else f"wrote {file}, {manifest.text}\n{hint}")
+    typer.echo(json_envelope.ok(data) if json else f"wrote {file}, {manifest.text}\n{hint}")
 
 
 @app.command()
@@ -159,7 +159,7 @@ def restore(
         manifest = restoring.restore(file, state, folder)
     steps = restoring.remaining_steps(manifest, state, folder)
     lines = [f"restored {manifest.text}", f"state in {state}" + (f", configuration in {folder}" if folder and manifest.config else ""), *steps]
-    typer.echo(envelope.ok({**asdict(manifest), "state_dir": str(state), "steps": steps}) if json else "\n".join(lines))
+    typer.echo(json_envelope.ok({**asdict(manifest), "state_dir": str(state), "steps": steps}) if json else "\n".join(lines))
 
 
 @app.command()
@@ -182,7 +182,7 @@ def migrate(
         counts = migrating.migrate(settings, folder)
     copied = ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in counts.items())
     typer.echo(
-        envelope.ok(counts) if json else f"copied {copied}\nstart the coordinator, then its standby; {folder / JOURNAL_FILE} is no longer used"
+        json_envelope.ok(counts) if json else f"copied {copied}\nstart the coordinator, then its standby; {folder / JOURNAL_FILE} is no longer used"
     )
 
 
@@ -292,7 +292,7 @@ def _guarded(action: Callable[[], int]) -> None:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run one command and exit with its code."""
-    streams.complete()
+    standard_streams.complete()
     sys.exit(_run(sys.argv[1:] if arguments is None else list(arguments)))
 
 
@@ -304,7 +304,7 @@ def _run(given: list[str]) -> int:
     except typer.Abort:
         return 130
     except Exception as error:
-        return guard.failed(guard.usage(error, "fog-coordinator") or error, given, "fog-coordinator", "error")
+        return error_exit.failed(error_exit.usage(error, "fog-coordinator") or error, given, "fog-coordinator", "error")
     return code if isinstance(code, int) else 0
 
 

@@ -16,10 +16,10 @@ from typing import Final
 
 import msgspec
 
+from fog_common.compat.version import VERSION
 from fog_common.errors import ConfigError, FogError
 from fog_common.files.folder import FileFolder
-from fog_common.program.durable import sync_folder
-from fog_common.program.version import VERSION
+from fog_common.system.durable_files import sync_folder
 from fog_coordinator.shell.config import CoordinatorConfig
 from fog_coordinator.shell.install import CREDENTIALS
 from fog_coordinator.shell.journal import JOURNAL_FILE, VERSIONS, copy_journal

@@ -18,15 +18,15 @@ from msgspec.structs import replace
 
 from fog_common.bus.base import BrokerConfig
 from fog_common.config import read
+from fog_common.config.empty_keys import openings
 from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.files import located
 from fog_common.ids import Id
-from fog_common.openings import openings
-from fog_common.program.credentials import beside
+from fog_common.system.credentials import beside
 from fog_common.urls import without_password
 from fog_common.wire.api.trust import NodeRecord, OperatorRole
-from fog_coordinator.state.rules import Rules
+from fog_coordinator.state.timeouts import Rules
 
 Seconds = Annotated[float, Meta(gt=0, le=86_400)]
 OPENINGS: Final = {
@@ -36,7 +36,7 @@ OPENINGS: Final = {
     "identity": ("leaves jobs unsealed", "Name `ca`, `certificate` and `key`, or remove the key"),
     "metrics.host": ("opens the pages on all interfaces", "Write 127.0.0.1 for this machine alone, or 0.0.0.0 for all"),
 }
-"""Keys that open access if they have no value; see fog_common.openings."""
+"""Keys that open access if they have no value; see fog_common.config.empty_keys."""
 
 
 class Metrics(Struct, frozen=True, forbid_unknown_fields=True):

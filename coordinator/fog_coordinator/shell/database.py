@@ -9,7 +9,7 @@ import sqlalchemy as sql
 from sqlalchemy.exc import SQLAlchemyError
 
 from fog_common.errors import ConfigError
-from fog_common.program.redaction import redacted
+from fog_common.system.redaction import redacted
 from fog_common.urls import without_password
 
 UNUSABLE: Final = (SQLAlchemyError, ImportError, ValueError, TypeError)

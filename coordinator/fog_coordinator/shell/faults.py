@@ -7,8 +7,8 @@ import traceback
 from typing import Final
 
 from fog_coordinator.core import Core
-from fog_coordinator.state.job_table import Entry
-from fog_coordinator.state.jobs import Job
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_table import Entry
 
 log = logging.getLogger(__name__)
 

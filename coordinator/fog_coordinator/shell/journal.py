@@ -13,16 +13,16 @@ import sqlalchemy as sql
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import OperationalError, SQLAlchemyError
 
+from fog_common.compat.formats import FORMAT, check_format
 from fog_common.errors import ConfigError, FogError
-from fog_common.formats import FORMAT, check_format
-from fog_common.program.disk import is_full
-from fog_common.program.redaction import redacted
+from fog_common.system.disk import is_full
+from fog_common.system.redaction import redacted
 from fog_common.urls import without_password
-from fog_coordinator.models.records import VERSION_COPIES, VERSION_ROWS
+from fog_coordinator.registry.records import VERSION_COPIES, VERSION_ROWS
+from fog_coordinator.restart import migrations
 from fog_coordinator.shell.database import UNUSABLE, create_engine, reason, unusable
 from fog_coordinator.shell.lease import RENEW_S, Lease
 from fog_coordinator.shell.version_copies import VersionCopies
-from fog_coordinator.state import migrations
 from fog_coordinator.state.effects import Row, Tables
 
 JOURNAL_FILE: Final = "journal.sqlite"

@@ -11,24 +11,24 @@ from typing import Final
 
 from fog_common.bus.access import password
 from fog_common.bus.mqtt import MqttBus
+from fog_common.compat.version import version
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
 from fog_common.ids import COORDINATOR
-from fog_common.program.inbox import Inbox, StopAsked
-from fog_common.program.notify import Pulse, notify
-from fog_common.program.version import version
+from fog_common.system.inbox import Inbox, StopAsked
+from fog_common.system.systemd_notify import Pulse, notify
 from fog_common.wire import topics
 from fog_common.wire.types import MANY
 from fog_coordinator.core import Core
-from fog_coordinator.shell.checker import Checker
 from fog_coordinator.shell.config import CoordinatorConfig
 from fog_coordinator.shell.database import is_postgresql
 from fog_coordinator.shell.journal import Journal, JournalError
 from fog_coordinator.shell.lease import Lease, LeaseLost
+from fog_coordinator.shell.metrics_page import Look, LookAsked, Scrapes
+from fog_coordinator.shell.model_checker import Checker
 from fog_coordinator.shell.object_store import open_store
 from fog_coordinator.shell.rabbitmq import RabbitMQUsers
 from fog_coordinator.shell.results import Results
-from fog_coordinator.shell.scrape import Look, LookAsked, Scrapes
 from fog_coordinator.shell.service import Clock, Item, Service
 from fog_coordinator.shell.shared_files import SharedFiles
 from fog_coordinator.shell.version_copies import VersionCopies

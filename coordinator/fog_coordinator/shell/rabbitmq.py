@@ -25,9 +25,9 @@ from fog_common.bus.tls import refusal, tls_context
 from fog_common.errors import FogError, Refused, Unreachable
 from fog_common.ids import COORDINATOR
 from fog_common.wire import topics
+from fog_coordinator.security.user_directories import UserListing
 from fog_coordinator.shell.config import RabbitMQConfig
 from fog_coordinator.state.effects import BARRED, MEMBER, ChangeUsers, UserChange
-from fog_coordinator.state.user_directories import UserListing
 
 log = logging.getLogger(__name__)
 

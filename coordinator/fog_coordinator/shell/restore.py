@@ -15,9 +15,9 @@ from typing import IO, cast
 
 import msgspec
 
+from fog_common.compat.formats import check_format
 from fog_common.errors import ConfigError, Refused
-from fog_common.formats import check_format
-from fog_common.program.durable import sync_folder
+from fog_common.system.durable_files import sync_folder
 from fog_coordinator.shell.backup import BACKUP_FORMAT, MANIFEST, Manifest
 from fog_coordinator.shell.journal import JOURNAL_FILE
 

@@ -17,11 +17,11 @@ import msgspec
 from blake3 import blake3
 
 from fog_common.buffers import map_file
+from fog_common.compat.formats import FORMAT, FormatError, check_json_format
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
-from fog_common.formats import FORMAT, FormatError, check_json_format
-from fog_common.program.durable import write_durably
-from fog_coordinator.state.job_table import JobTable
+from fog_common.system.durable_files import write_durably
+from fog_coordinator.state.jobs.job_table import JobTable
 
 log = logging.getLogger(__name__)
 

@@ -14,26 +14,28 @@ import msgspec
 
 from fog_common.bus.base import Bus, BusEvent, Connected, Denied, Disconnected, Received
 from fog_common.errors import FogError, WireError
+from fog_common.files.spill import SpillFolder
 from fog_common.files.store import stored_file
-from fog_common.program.inbox import Inbox, StopAsked
-from fog_common.program.notify import Pulse, notify
-from fog_common.program.spill import SpillFolder
+from fog_common.system.inbox import Inbox, StopAsked
+from fog_common.system.systemd_notify import Pulse, notify
 from fog_common.wire import topics
 from fog_common.wire.clocks import utc
-from fog_coordinator.api.exporter import Exporter
+from fog_coordinator.api.prometheus import Exporter
 from fog_coordinator.core import Core
-from fog_coordinator.exchange import Accept, Effect, Exchange, Store, Turned, Unsent, filters
-from fog_coordinator.models.card import card
-from fog_coordinator.models.checks import CheckOutcome
-from fog_coordinator.read_only import ReadOnlyExchange
-from fog_coordinator.result_intake import Came
+from fog_coordinator.registry.check_queue import CheckOutcome
+from fog_coordinator.registry.model_card import card
+from fog_coordinator.routing.exchange import Accept, Effect, Exchange, Store, Turned, Unsent, filters
+from fog_coordinator.routing.read_only import ReadOnlyExchange
+from fog_coordinator.routing.result_intake import Came
+from fog_coordinator.security.user_directories import RESPONSES, UserListing
 from fog_coordinator.shell.faults import Blame
 from fog_coordinator.shell.journal import Journal, JournalError
 from fog_coordinator.shell.lease import LeaseLost
+from fog_coordinator.shell.metrics_page import Look, LookAsked
 from fog_coordinator.shell.rabbitmq import RabbitMQUsers
 from fog_coordinator.shell.results import Results
-from fog_coordinator.shell.scrape import Look, LookAsked
 from fog_coordinator.shell.shared_files import Synced
+from fog_coordinator.state.disk_status import Storage
 from fog_coordinator.state.effects import (
     Answer,
     ChangeUsers,
@@ -47,9 +49,7 @@ from fog_coordinator.state.effects import (
     TellBroker,
     one_transaction,
 )
-from fog_coordinator.state.storage import Storage
 from fog_coordinator.state.term import Term
-from fog_coordinator.state.user_directories import RESPONSES, UserListing
 
 log = logging.getLogger(__name__)
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from fog_common.program.durable import write_durably
-from fog_coordinator.models.records import VERSION_ROWS
+from fog_common.system.durable_files import write_durably
+from fog_coordinator.registry.records import VERSION_ROWS
 from fog_coordinator.state.effects import Row
 
 log = logging.getLogger(__name__)

@@ -8,8 +8,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_coordinator.state.history import LogLine
-from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.jobs.history import LogLine
+from fog_coordinator.state.nodes.node import Node
 
 STIMULI: Final = 1000
 """Number of stimuli that are remembered."""

@@ -10,8 +10,8 @@ import msgspec
 from msgspec import Struct
 
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.messages import Control, Reply
-from fog_common.wire.serving import Export, Precision, StoredFile
+from fog_common.wire.control.messages import Control, Reply
+from fog_common.wire.serving.deployment import Export, Precision, StoredFile
 from fog_common.wire.topics import CONTROL
 
 BARRED: Final = "foglearn barred"

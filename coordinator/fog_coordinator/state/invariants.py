@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from fog_common.wire.api.states import ENDED, PLACED, RUNNING
-from fog_coordinator.serving.cuts import MOST_OLDER, Cutting, HelperIndex
-from fog_coordinator.state.job_table import Entry, JobTable
-from fog_coordinator.state.jobs import Job
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_table import Entry, JobTable
+from fog_coordinator.state.serving.splits import MOST_OLDER, Cutting, HelperIndex
 
 
 def violations(book: JobTable) -> Iterator[str]:

@@ -13,7 +13,7 @@ from mlflow.entities import Metric, Param
 from mlflow.exceptions import MlflowException
 
 from fog_common.errors import FogError
-from fog_common.program.redaction import redacted
+from fog_common.system.redaction import redacted
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.states import CANCELLED, FAILED, FINISHED
 from fogctl.loggers.base import RoundLogger, Scalar, run_name

@@ -13,7 +13,7 @@ MAX_ANSWER_VALUES: Final = 100
 
 
 def answer_lines(found: dict[str, Any]) -> list[Any]:
-    """found: as `fogctl.request_rows.row_answers` gives it."""
+    """found: as `fogctl.prediction.request_rows.row_answers` gives it."""
     rated = [f"{name} {number(found[name])} on {found['labelled']} samples" for name in ("accuracy", "rmse") if found.get(name) is not None]
     if "anomalies" in found:
         rated.append(f"{found['anomalies']} of {found['rows']} samples are anomalies")

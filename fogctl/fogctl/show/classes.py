@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import UnsetType
 
-from fog_common.wire.api.classes import ClassMetrics
+from fog_common.wire.api.class_metrics import ClassMetrics
 from fogctl.show.output import aligned, listing, number, screen_width
 
 MOST_ROWS: Final = 30

@@ -11,7 +11,7 @@ from fog_common.config import suggest
 from fog_common.errors import ConfigError
 from fog_common.wire.api.data_stats import ColumnStats, DataFinding, DataStats
 from fog_common.wire.clocks import utc
-from fog_common.wire.data_stats import LEAST_COUNT
+from fog_common.wire.data.data_stats import LEAST_COUNT
 from fog_common.wire.text import listed
 from fogctl.show.output import listing
 

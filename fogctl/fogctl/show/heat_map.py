@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from fog_common.program.heat_map import grouped, value_range
+from fog_common.cli.heat_map import grouped, value_range
 from fog_common.wire.api.slots import PairsShown
 from fogctl.show.output import screen_width
 

@@ -1,6 +1,6 @@
 """Output of fogctl: one JSON envelope, lines that fit a terminal, whole lines for a pipe; errors in one line.
 
-What is printed may come from other nodes: no control character reaches the terminal. With --json only the envelope of fog_common.program.envelope goes to stdout. Otherwise results go to stdout, notes and errors to stderr.
+What is printed may come from other nodes: no control character reaches the terminal. With --json only the envelope of fog_common.cli.json_envelope goes to stdout. Otherwise results go to stdout, notes and errors to stderr.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
+from fog_common.cli import json_envelope, standard_streams
 from fog_common.privacy.error_bar import ERROR_BAR, MEANING, error_bar_text
-from fog_common.program import envelope, streams
 from fog_common.wire.api.jobs import Figure, JobSummary
-from fog_common.wire.api.shown import shown
+from fog_common.wire.api.json_form import shown
 from fog_common.wire.api.states import ONLINE
 from fog_common.wire.text import printable
 from fogctl.show.layout import Cells, blocks, fitted, wrapped
@@ -46,7 +46,7 @@ class Output:
         wrap: False for lines that are copied into a shell.
         """
         if self.json:
-            write(envelope.ok(shown(data) if isinstance(data, Struct) else data))
+            write(json_envelope.ok(shown(data) if isinstance(data, Struct) else data))
             return
         for line in lines:
             (write_wrapped if wrap else write)(line)
@@ -66,11 +66,11 @@ class Output:
             for line in "".join(traceback.format_exception(error)).splitlines():
                 write_note(line)
         if self.json:
-            write(envelope.failed(error, exit_code))
+            write(json_envelope.failed(error, exit_code))
         elif isinstance(error, KeyboardInterrupt):  # a stop that the user asked for
-            write_note(envelope.one_line(error))
+            write_note(json_envelope.one_line(error))
         else:
-            for problem in getattr(error, "details", {}).get("problems") or [envelope.one_line(error)]:
+            for problem in getattr(error, "details", {}).get("problems") or [json_envelope.one_line(error)]:
                 write_note(f"error: {problem}")
 
 
@@ -203,4 +203,4 @@ def write_note(line: str) -> None:
     try:
         print(printable(line, len(line)), file=sys.stderr, flush=True)  # noqa: T201
     except BrokenPipeError:
-        streams.silence(2)
+        standard_streams.silence(2)

@@ -6,8 +6,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
+from fog_common.cli.heat_map import draw_pairs
 from fog_common.errors import ConfigError, Refused
-from fog_common.program.heat_map import draw_pairs
 from fog_common.wire.api.jobs import JobStatus
 
 if TYPE_CHECKING:

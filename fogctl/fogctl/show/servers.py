@@ -10,9 +10,9 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from fog_common.wire.api.serving import ServerShown, ServingShown
-from fog_common.wire.serving import Signature
+from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import by_text
-from fog_learning.data.served_columns import column_order
+from fog_learning.data.requests.served_columns import column_order
 from fogctl.show.output import listing
 from foglearn.following import server_notes
 

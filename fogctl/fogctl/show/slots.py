@@ -8,7 +8,7 @@ from typing import Final
 
 from fog_common.wire.api.jobs import JobStatus, RoundShown
 from fog_common.wire.api.slots import SlotShown
-from fog_common.wire.own_models import LACKS
+from fog_common.wire.control.personalised_models import LACKS
 from fog_common.wire.text import by_text
 from fogctl.show.output import figure_text, label, listing
 

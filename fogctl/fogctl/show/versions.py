@@ -11,10 +11,10 @@ from msgspec import UNSET
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelDetails, ModelRow, ModelVersion
-from fog_common.wire.projects import pinned_project
-from fog_common.wire.serving import Export, Signature, TensorSpec
+from fog_common.wire.files.projects import pinned_project
+from fog_common.wire.serving.deployment import Export, Signature, TensorSpec
 from fog_common.wire.text import printable
-from fog_learning.data.served_columns import column_order, some_names
+from fog_learning.data.requests.served_columns import column_order, some_names
 from fogctl.show.output import aligned, error_bar_rows, listing, moment, named_metrics, number, size
 
 COLUMNS: Final = ("model", "tags", "from", "result", "size", "exports", "used by", "created", "digest")

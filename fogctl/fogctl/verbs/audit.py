@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from fog_common.wire.api.verbs import ReadAudit
+from fog_common.wire.api.requests import ReadAudit
 from fogctl.session import Session, command
 from fogctl.show.output import moment
 

@@ -142,8 +142,8 @@ def crl(
 ) -> None:
     """Write the certificate revocation list, for brokers whose users the coordinator cannot manage."""
     from fog_common.errors import ConfigError
-    from fog_common.program.credentials import write_whole
-    from fog_common.wire.api.verbs import ReadRevoked
+    from fog_common.system.credentials import write_whole
+    from fog_common.wire.api.requests import ReadRevoked
 
     with session.client() as client:
         body = client.ask(ReadRevoked())

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from fog_common.errors import ConfigError
-from fog_common.wire.data_stats import LEAST_COUNT, MIN_ROWS
+from fog_common.wire.data.data_stats import LEAST_COUNT, MIN_ROWS
 from fogctl.session import Session, command
 
 app = typer.Typer(no_args_is_help=True, help="Look at the nodes' data sets. No row leaves a node.")

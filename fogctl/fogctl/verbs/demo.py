@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from fog_common.cli.extras import require_extra
 from fog_common.disclosure import SEE_CHECK
 from fog_common.errors import ConfigError, FogError
 from fog_common.privacy.error_bar import metric_names
-from fog_common.program.extras import require_extra
 from fog_common.wire.api.jobs import JobStatus
-from fog_common.wire.api.shown import shown
+from fog_common.wire.api.json_form import shown
 from fogctl.jobfile import AllowOption, NameOption, SetOption, read_spec
 from fogctl.session import Session, command
 from fogctl.stopping import stoppable
@@ -65,7 +65,7 @@ def register(app: typer.Typer) -> None:
         allow_model: AllowOption = None,
     ) -> None:
         """Train with several agents on this machine, through a real MQTT broker."""
-        from fog_agent.config import text_path
+        from fog_agent.shared.config import text_path
         from fog_learning.core.job_reader import job_from
         from fog_learning.core.registry import method_of
         from fogctl.show.written import written_lines
@@ -139,8 +139,8 @@ def run_demo(
     from fog_learning.models.groups import check_fleet
     from fogctl.show.watch import summary_lines
     from fogctl.watching import follow
+    from foglearn.demo.unequal_fleet import WORDS, UnequalFleet
     from foglearn.fleet.local_fleet import LocalFleet
-    from foglearn.fleet.unequal import WORDS, UnequalFleet
     from foglearn.following import checked_end
     from foglearn.submission import submit
 
@@ -190,7 +190,7 @@ def run_demo(
 
 def _with_details(error: FogError, fleet: LocalFleet) -> FogError:
     """Put what the agents have withheld in place of the advice to ask them. They run on this machine, and their folders are about to go."""
-    from fog_agent.node.withheld_errors import recorded
+    from fog_agent.shared.withheld_errors import recorded
 
     details = dict.fromkeys(each.error for node in fleet.places() for each in recorded(fleet.folder / node))
     if SEE_CHECK not in str(error) or not details:

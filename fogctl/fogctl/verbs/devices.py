@@ -10,7 +10,7 @@ import typer
 from fog_common.ids import checked_id
 from fog_common.wire import topics
 from fog_common.wire.api.devices import DeviceList
-from fog_common.wire.api.verbs import AddDevices, ListDevices, RevokeDevices
+from fog_common.wire.api.requests import AddDevices, ListDevices, RevokeDevices
 from fogctl.session import Session, command
 
 app = typer.Typer(no_args_is_help=True, help="Manage devices, which send requests to served models as plain MQTT messages.")

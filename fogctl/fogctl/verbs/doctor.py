@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Final
 import typer
 
 from fog_common.errors import FogError, Refused, TooLarge, Unreachable
-from fog_common.wire.api.verbs import Ping
+from fog_common.wire.api.requests import Ping
 from fog_common.wire.clocks import utc
-from fog_common.wire.parts import dropping
+from fog_common.wire.control.fragments import dropping
 from fogctl.clocks import compared
 from fogctl.session import Session, command
 

@@ -12,7 +12,7 @@ import typer
 from fog_common.errors import ConfigError, Refused, TimedOut
 from fog_common.ids import checked_id
 from fog_common.wire.api.enrolment import TicketList
-from fog_common.wire.api.verbs import LONGEST_TICKET_S, EnrolNodes
+from fog_common.wire.api.requests import LONGEST_TICKET_S, EnrolNodes
 from fog_common.wire.clocks import AGREE_S, lead_text, utc
 from fogctl.session import Session, command
 from fogctl.show.output import duration
@@ -52,7 +52,7 @@ def enroll(
     Each line works once. Keep it secret until it has been used.
     """
     from fog_common import config
-    from fog_common.program.broker import misplaced
+    from fog_common.bus.address import misplaced
     from fog_common.wire.types import Tier
 
     if address and (why := misplaced(address)):

@@ -12,9 +12,9 @@ from msgspec import UNSET
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.models import ModelVersion
+from fog_common.wire.api.requests import ListJobs, ReadModel
 from fog_common.wire.api.states import ENDED
-from fog_common.wire.api.verbs import ListJobs, ReadModel
-from fog_common.wire.serving import Precision
+from fog_common.wire.serving.deployment import Precision
 from fogctl.completion import model_names
 from fogctl.jobfile import SetOption
 from fogctl.mended_learner import mended_learner

@@ -11,7 +11,7 @@ import typer
 
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.jobs import JobStatus
-from fog_common.wire.api.shown import shown_round
+from fog_common.wire.api.json_form import shown_round
 from fogctl.session import Session, command
 from fogctl.show.output import write
 from fogctl.verbs.jobs import Name

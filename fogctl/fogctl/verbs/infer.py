@@ -60,8 +60,8 @@ def infer(
 
 def ask_served(client: Client, model: str, files: Sequence[str], node: str, id: str, deadline_s: float, format: Sequence[str] = ()) -> dict[str, Any]:
     """The data of --json. Needs numpy."""
-    from fogctl.request_rows import table_format, with_input
-    from fogctl.served_answers import served_answers
+    from fogctl.prediction.request_rows import table_format, with_input
+    from fogctl.prediction.served_answers import served_answers
     from foglearn.inference import InferenceClient
 
     served = InferenceClient(client, model, node=node)

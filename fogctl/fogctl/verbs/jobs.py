@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from fog_common.wire.api.jobs import JobStatus, JobSummary
+from fog_common.wire.api.requests import CancelJob, ListJobs, PauseJob, ReadJob, RemoveJob, ResumeJob, StopJob
 from fog_common.wire.api.states import ENDED, QUEUED
-from fog_common.wire.api.verbs import CancelJob, ListJobs, PauseJob, ReadJob, RemoveJob, ResumeJob, StopJob
 from fogctl.completion import job_names
 from fogctl.jobfile import NameOption, SetOption, read_spec
 from fogctl.session import Session, command

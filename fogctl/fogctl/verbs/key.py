@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from fog_common import signing
+from fog_common.crypto import code_signing
 from fogctl.session import Session
 
 KeyOption = Annotated[
@@ -27,5 +27,5 @@ def key_(session: Session, key: KeyOption = None, new: Annotated[bool, typer.Opt
     if new:
         write_new_key(path)
         session.out.note(f"wrote {path}; keep it secret: whoever has it can run code on the nodes that trust this public key")
-    line = signing.public_line(read_key(path))
+    line = code_signing.public_line(read_key(path))
     session.out.result({"file": str(path), "key": line}, [line], wrap=False)

@@ -11,7 +11,7 @@ import typer
 from fog_common.errors import ConfigError, TimedOut
 from fog_common.wire.api.jobs import JobEvent
 from fog_common.wire.api.logs import WorkerLog
-from fog_common.wire.api.verbs import ReadLog, ReadWorkerLog
+from fog_common.wire.api.requests import ReadLog, ReadWorkerLog
 from fogctl.session import Session, command
 from fogctl.show.output import Output, moment, write, write_wrapped
 from fogctl.verbs.jobs import Name

@@ -8,9 +8,9 @@ from typing import Annotated, Final
 
 import typer
 
-from fog_common.program.extras import require_extra
+from fog_common.cli.extras import require_extra
 from fog_common.wire.api.loops import LoopStatus
-from fog_common.wire.api.verbs import ReadLoops, StopLoop
+from fog_common.wire.api.requests import ReadLoops, StopLoop
 from fogctl.session import Session, command
 from fogctl.show.output import listing, moment, write_note
 from fogctl.stopping import stoppable
@@ -65,7 +65,7 @@ def demo(
     It uses MNIST if that is in $FOGLEARN_DATA/mnist, and otherwise the small built-in digits.
     """
     require_extra("demo", "sqlalchemy", "torch", "sklearn", "onnx", "onnxruntime", "starlette", "uvicorn", "httptools", purpose="the demo")
-    from foglearn.fleet.loop_demo import run_loop_demo
+    from foglearn.demo.retraining_loop import run_loop_demo
 
     with stoppable(), tempfile.TemporaryDirectory(prefix="foglearn-demo-", ignore_cleanup_errors=True) as folder:
         data = run_loop_demo(Path(folder), agents, seed, session.out.note)

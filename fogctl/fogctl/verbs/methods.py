@@ -74,7 +74,7 @@ def _keys(plan: Any) -> list[dict[str, str]]:
     import msgspec
 
     from fog_common.config import describe
-    from fog_common.field_docs import field_docs
+    from fog_common.config.field_docs import field_docs
 
     about = field_docs(plan)
     return [

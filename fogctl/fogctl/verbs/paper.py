@@ -1,4 +1,4 @@
-"""`fogctl paper`: run experiments in the simulator that put the papers' figures beside ours (fog_sim.experiments)."""
+"""`fogctl paper`: run experiments in the simulator that put the papers' figures beside ours (fog_lab.papers)."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ import typer
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.wire.api.shown import shown
-from fog_common.wire.api.verbs import SubmitJob
+from fog_common.wire.api.json_form import shown
+from fog_common.wire.api.requests import SubmitJob
 from fogctl.session import Session, command
 from fogctl.show.output import whole_table
 from fogctl.show.progress import ProgressView
 from fogctl.stopping import stoppable
 
 if TYPE_CHECKING:
-    from fog_sim.experiments import Experiment, ExperimentSettings, Outcome
-    from fog_sim.experiments.split_setting import Testbed
+    from fog_lab.papers import Experiment, ExperimentSettings, Outcome
+    from fog_lab.papers.inference.split_setting import Testbed
     from fog_sim.runs.progress import RunsProgress
 
 app = typer.Typer(no_args_is_help=True, help="Reproduce the experiments of the papers, and compare the results with theirs.")
@@ -36,7 +36,7 @@ def register(root: typer.Typer) -> None:
 @command(app, "list", connects=False)
 def list_(session: Session) -> None:
     """List the experiments and the data sets that they need."""
-    from fog_sim.experiments import EXPERIMENTS
+    from fog_lab.papers import EXPERIMENTS
 
     every = list(EXPERIMENTS.values())
     data = [{"name": one.name, "title": one.title, "source": one.source, "data": [list(group) for group in one.data]} for one in every]
@@ -75,7 +75,7 @@ def run(
 
     If the command is interrupted, it keeps its finished runs, and the same command resumes from them.
     """
-    from fog_sim.experiments import ExperimentSettings, data_places, experiment
+    from fog_lab.papers import ExperimentSettings, data_places, experiment
     from fog_sim.runs.pool import RunPool
     from fog_sim.runs.runner import Runner
     from fog_sim.runs.store import RunStore, cache_folder
@@ -110,8 +110,8 @@ def run(
 
 def _check_gif(chosen: list[Experiment]) -> None:
     """ConfigError before anything runs."""
-    from fog_learning.environments.film.files import check_format
-    from fog_sim.experiments import EXPERIMENTS
+    from fog_lab.papers import EXPERIMENTS
+    from fog_learning.research.environments.film.files import check_format
 
     if not any(one.animated for one in chosen):
         animated = ", ".join(name for name, one in EXPERIMENTS.items() if one.animated)
@@ -121,7 +121,7 @@ def _check_gif(chosen: list[Experiment]) -> None:
 
 def _perform(session: Session, one: Experiment, settings: ExperimentSettings, typed: str, folder: Path) -> tuple[Outcome, dict[str, Any]]:
     """Run one experiment; (its outcome, its report as JSON). If it is stopped or fails, its finished runs are written to `folder`."""
-    from fog_sim.experiments import report
+    from fog_lab.papers import report
 
     runner = settings.runner
     began, earlier = time.monotonic(), len(runner.finished)
@@ -150,7 +150,7 @@ def _show(view: ProgressView, name: str, runs: RunsProgress) -> None:
 
 def _report(session: Session, one: Experiment, outcome: Outcome, data: dict[str, Any], out: Path | None, gif: bool) -> list[str]:
     """The report as lines for a person. With `out` its files are written there, and added to `data`."""
-    from fog_sim.experiments import report
+    from fog_lab.papers import report
 
     lines = [
         f"{one.name}: {data['title']} ({data['source']})",
@@ -174,7 +174,7 @@ def _report(session: Session, one: Experiment, outcome: Outcome, data: dict[str,
 
 def _testbed(model: str) -> AbstractContextManager[Testbed]:
     """Imports onnxruntime only for an experiment that serves."""
-    from foglearn.fleet.testbed import on_this_machine
+    from fog_lab.testbed.split_fleet import on_this_machine
 
     return on_this_machine(model)
 

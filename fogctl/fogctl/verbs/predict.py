@@ -72,8 +72,8 @@ def predict(
     else:
         if find_spec("torch") is None:
             raise ConfigError("running a model needs torch: pip install 'foglearn[torch]'")
-        from fogctl.answers import answers
-        from fogctl.request_rows import table_format, with_input
+        from fogctl.prediction.answers import answers
+        from fogctl.prediction.request_rows import table_format, with_input
 
         given = supplied(trained_on, scale, model)
         found = with_input(files, lambda words: answers(path, words, node, allow_model or (), given, table_format(format or ())))
@@ -86,9 +86,9 @@ def _as_served(
     path: Path, card: ModelCard | None, project: Path | None, allow_models: Sequence[str], files: Sequence[str], format: Sequence[str]
 ) -> dict[str, Any]:
     """The data of --json, from the model as a node would serve it. card: of a Learner's result; None for an ONNX file."""
-    from fogctl.local_model import learner_model, onnx_model
-    from fogctl.request_rows import table_format, with_input
-    from fogctl.served_answers import served_answers
+    from fogctl.prediction.local_model import learner_model, onnx_model
+    from fogctl.prediction.request_rows import table_format, with_input
+    from fogctl.prediction.served_answers import served_answers
 
     local = onnx_model(path) if card is None else learner_model(path, card, project and project.expanduser(), allow_models)
     about = {"result": str(path), "file": " ".join(files)}

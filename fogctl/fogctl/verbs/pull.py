@@ -7,7 +7,7 @@ from typing import Annotated, get_args
 
 import typer
 
-from fog_common.wire.serving import Precision
+from fog_common.wire.serving.deployment import Precision
 from fogctl.completion import model_names, node_names
 from fogctl.session import Session
 

@@ -10,7 +10,7 @@ import typer
 
 from fog_common.config import assignment
 from fog_common.errors import ConfigError
-from fog_common.wire.api.verbs import ListModels, ReadModel, RemoveModel
+from fog_common.wire.api.requests import ListModels, ReadModel, RemoveModel
 from fog_common.wire.text import printable
 from fogctl.completion import model_names
 from fogctl.session import Session, command

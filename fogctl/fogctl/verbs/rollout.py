@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, cast
 import typer
 
 from fog_common.errors import ConfigError, JobFailed, TimedOut
+from fog_common.wire.api.requests import ReadRollout, StartRollout, SteerRollout
 from fog_common.wire.api.rollouts import SETTLED, LabelGate, RolloutPolicy, RolloutStatus
-from fog_common.wire.api.verbs import ReadRollout, StartRollout, SteerRollout
-from fog_common.wire.serving import Precision
+from fog_common.wire.serving.deployment import Precision
 from fogctl.completion import job_names
 from fogctl.session import Session, command
 from fogctl.show.layout import wrapped

@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.privacy.error_bar import metric_names
 from fog_common.wire.api.jobs import JobStatus
-from fog_common.wire.api.shown import shown
+from fog_common.wire.api.json_form import shown
 from fog_learning.job.sections import MAX_NODES
-from fog_learning.training.terminal import breakpoints_allowed
+from fog_learning.training.process.terminal import breakpoints_allowed
 from fogctl.jobfile import AllowOption, NameOption, SetOption, read_spec
 from fogctl.session import Session, command
 from fogctl.show.output import aligned, duration, figure_text, label, listing, metric_text, size, write_note
@@ -200,7 +200,7 @@ def _simulate(
     warn: Callable[[str], None] = lambda text: None,
 ) -> SimResult:
     """Run the job, and write its result to `out`. show: gets the fraction done and texts about it. Errors as of `foglearn.simulate`."""
-    from fog_coordinator.state.job_warnings import warning_lines
+    from fog_coordinator.state.jobs.job_warnings import warning_lines
     from fogctl.show.contributions import contribution_lines
     from fogctl.show.written import written_lines
     from foglearn.result import write_result
@@ -240,7 +240,7 @@ def _simulate(
 
 def _tree_lines(world: Simulation, job: str) -> list[str]:
     """The last changes of an automatic tree, and the tree at the end."""
-    from fog_coordinator.lifecycle.regrouping import NEW_TREE
+    from fog_coordinator.jobs.regrouping import NEW_TREE
     from fog_coordinator.placement.auto_tree import explain_tree
 
     assert world.coordinator.core is not None

@@ -11,7 +11,7 @@ import typer
 
 from fog_common import config
 from fog_common.errors import ConfigError, JobFailed
-from fog_common.wire.api.shown import shown
+from fog_common.wire.api.json_form import shown
 from fog_learning.job.sections import MAX_NODES
 from fogctl.jobfile import AllowOption, SetOption
 from fogctl.session import Session, command

@@ -10,9 +10,9 @@ import typer
 from msgspec import Struct
 
 from fog_common.wire.api.fleet import Top, TopJob, TopNode
-from fog_common.wire.api.shown import shown
+from fog_common.wire.api.json_form import shown
+from fog_common.wire.api.requests import ReadTop
 from fog_common.wire.api.states import FAILED, OFFLINE, ONLINE, RUNNING, UNKNOWN
-from fog_common.wire.api.verbs import ReadTop
 from fogctl.session import Session, command
 from fogctl.show.layout import PROSE, wrapped
 from fogctl.show.output import label, listing, metric_text, rounds_text, screen_width, size, state_text, visible

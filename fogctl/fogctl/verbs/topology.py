@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from fog_common.wire.api.shown import shown
-from fog_common.wire.api.verbs import ReadTree
+from fog_common.wire.api.json_form import shown
+from fog_common.wire.api.requests import ReadTree
 from fogctl.jobfile import read_spec
 from fogctl.session import Session, command
 

@@ -43,7 +43,7 @@ def ui(
     Everyone who has the token acts as your user, with your role.
     """
     require_server()
-    from fog_common.wire.api.verbs import Ping
+    from fog_common.wire.api.requests import Ping
     from fogctl.web.gateway import ClientPool
     from fogctl.web.operations import About
     from fogctl.web.server import Listen

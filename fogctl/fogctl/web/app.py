@@ -18,9 +18,9 @@ from starlette.responses import FileResponse, JSONResponse, Response
 from starlette.types import Receive, Scope, Send
 
 from fog_common import config
+from fog_common.cli import json_envelope
 from fog_common.errors import ConfigError, FogError, Unreachable
-from fog_common.program import envelope
-from fog_common.wire.api.shown import shown
+from fog_common.wire.api.json_form import shown
 from fogctl.web import openapi
 from fogctl.web.access import Access
 from fogctl.web.gateway import Gateway
@@ -82,14 +82,14 @@ class WebApp:
             except ClientDisconnect:
                 response = Response(status_code=400)
             except asyncio.CancelledError:  # uvicorn would answer in plain text, and log a traceback
-                response = _json(envelope.failed(Unreachable("`fogctl ui` is stopping; start it again"), 3), 503)
+                response = _json(json_envelope.failed(Unreachable("`fogctl ui` is stopping; start it again"), 3), 503)
             except HttpError as error:
-                response = _json(envelope.failed(error, error.exit_code), error.status, error.headers)
+                response = _json(json_envelope.failed(error, error.exit_code), error.status, error.headers)
             except FogError as error:
-                response = _json(envelope.failed(error, error.exit_code), STATUS[error.exit_code])
+                response = _json(json_envelope.failed(error, error.exit_code), STATUS[error.exit_code])
             except Exception as error:
                 log.exception("a request has failed")
-                response = _json(envelope.failed(envelope.fault(error, "fogctl ui"), 1), 500)
+                response = _json(json_envelope.failed(json_envelope.fault(error, "fogctl ui"), 1), 500)
             response.headers.update(HEADERS)
             await response(scope, receive, send)
 
@@ -174,7 +174,7 @@ async def _body(request: Request, limit: int) -> AsyncIterator[bytes]:
 
 
 def _ok(data: Any) -> str:
-    return msgspec.json.encode(envelope.wrapped(shown(data))).decode() if isinstance(data, msgspec.Struct) else envelope.ok(data)
+    return msgspec.json.encode(json_envelope.wrapped(shown(data))).decode() if isinstance(data, msgspec.Struct) else json_envelope.ok(data)
 
 
 def _json(text: str, status: int = 200, headers: dict[str, str] | None = None) -> Response:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 import msgspec
 
 from fog_common.errors import Refused, Unreachable
-from fog_common.wire.api.verbs import Body, FetchResult, Question
+from fog_common.wire.api.requests import Body, FetchResult, Question
 from foglearn.client import Client, reply_body
 from foglearn.result import fetch, write_result
 

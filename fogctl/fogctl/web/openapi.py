@@ -9,8 +9,8 @@ from typing import Any, Final
 
 import msgspec
 
-from fog_common.program.envelope import SCHEMA_VERSION
-from fog_common.program.version import VERSION
+from fog_common.cli.json_envelope import SCHEMA_VERSION
+from fog_common.compat.version import VERSION
 from fogctl.web.operations import OPERATIONS, PREFIX, Operation
 
 Json = dict[str, Any]
@@ -31,7 +31,7 @@ def document() -> Json:
     references, components = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
     schemas = dict(zip(kinds, references, strict=True))
     components = json.loads(json.dumps(components), object_hook=_with_ecma_pattern)
-    for name, field in (("RoundShown", "numbers"), ("TopJob", "recent")):  # see fog_common.wire.api.shown
+    for name, field in (("RoundShown", "numbers"), ("TopJob", "recent")):  # see fog_common.wire.api.json_form
         schema = components[name]
         schema["additionalProperties"] = schema["properties"].pop(field)["additionalProperties"]
         schema["required"] = [key for key in schema["required"] if key != field]

@@ -10,7 +10,7 @@ from typing import Any, Final, get_type_hints
 
 from msgspec import Struct
 
-from fog_common.wire.api import verbs
+from fog_common.wire.api import requests
 from fogctl.web import workflows
 from fogctl.web.workflows import Call, NoArguments
 
@@ -18,9 +18,9 @@ PREFIX: Final = "/api/v1/"
 JSON_BYTES: Final = 2**20
 SAMPLES_BYTES: Final = 32 * 2**20
 FILE_BYTES: Final = 2**30
-WITHHELD: Final = (verbs.EnrolNodes, verbs.OpenInference, verbs.OpenFile, verbs.PutFile, verbs.ReadUpload)
+WITHHELD: Final = (requests.EnrolNodes, requests.OpenInference, requests.OpenFile, requests.PutFile, requests.ReadUpload)
 """Their replies hold keys, or belong to one MQTT session."""
-_NESTED: Final = (verbs.PlanJob, verbs.ReadPush)
+_NESTED: Final = (requests.PlanJob, requests.ReadPush)
 """They change nothing, but their arguments do not fit into a query."""
 
 
@@ -58,8 +58,8 @@ class Operation:
         return bool(self.upload_bytes) or self.returns is Path
 
 
-def _verb(kind: type[verbs.Question[Any]]) -> Operation:
-    writes = kind.needs != "read" or kind is verbs.ReadDataStats
+def _verb(kind: type[requests.Question[Any]]) -> Operation:
+    writes = kind.needs != "read" or kind is requests.ReadDataStats
     methods = ("POST",) if writes or kind in _NESTED else ("GET", "POST")
     return Operation(kind, kind.body, inspect.cleandoc(kind.__doc__ or ""), methods, lambda call, asked: call.gateway.ask(asked), writes)
 
@@ -73,7 +73,7 @@ OPERATIONS: Final = {
     "login": Operation(Login, Token, "Trade the one-time code of the printed link for the token.", ("POST",)),
     "about": Operation(NoArguments, About, "Which fleet this server shows, as whom, and whether it may change it.", ("GET",)),
     "openapi.json": Operation(NoArguments, None, "This document, without an envelope.", ("GET",)),
-    **{verb: _verb(kind) for verb, kind in verbs.QUESTIONS.items() if kind not in WITHHELD},
+    **{verb: _verb(kind) for verb, kind in requests.QUESTIONS.items() if kind not in WITHHELD},
     "jobfile.check": _workflow(workflows.check_job),
     "jobfile.submit": _workflow(workflows.submit_job, writes=True),
     "serve": _workflow(workflows.serve, writes=True),

@@ -15,9 +15,9 @@ from fog_common import config
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.jobs import Submitted
 from fog_common.wire.api.plans import DryRun
+from fog_common.wire.api.requests import FetchResult, OpenFile, StartRollout
 from fog_common.wire.api.rollouts import RolloutPolicy, RolloutStatus
-from fog_common.wire.api.verbs import FetchResult, OpenFile, StartRollout
-from fog_common.wire.serving import Precision, StoredFile
+from fog_common.wire.serving.deployment import Precision, StoredFile
 from fog_common.wire.types import Hash
 from fog_learning.core.job_checks.unused_keys import warnings_in
 from fog_learning.core.job_reader import job_in

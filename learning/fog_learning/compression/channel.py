@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from fog_common.backports import Self
+from fog_common.compat.backports import Self
 from fog_common.runtime.machine import Blob, Command, Handle, Numbers, OpNumbers, Peer, Ran, Ref, Run, Tag
 from fog_learning.compression.auto.chooser import SchemeChooser
 from fog_learning.compression.descriptor import is_drawn, seed_of
@@ -23,7 +23,7 @@ from fog_learning.compression.messages import Delivery, Receipt, RoundReceipt, S
 from fog_learning.compression.receipts import Receipts
 from fog_learning.compression.reference import ChangeTrail, ReferenceModel
 from fog_learning.job.aggregation import Aggregation
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
 from fog_learning.strategies.commands import merge, take
 

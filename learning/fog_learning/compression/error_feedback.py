@@ -13,10 +13,10 @@ from typing import Final, Literal
 from msgspec import Struct, field
 
 from fog_common.runtime.machine import Numbers, Ref, Run, Tag
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.compression.held import HeldModel
 from fog_learning.compression.messages import Receipt, RoundReceipt, Stamp
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 
 REMEMBERED: Final = 8
 """Updates that a sender keeps beside those that may still count late."""

@@ -19,7 +19,7 @@ from fog_learning.core.arrays import Array, Arrays, narrowed
 from fog_learning.core.backend import OpResult
 from fog_learning.core.first_weights import init
 from fog_learning.core.op import Arguments
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 from fog_learning.strategies.fedavg import COUNT, accumulate, on_grid
 from fog_learning.strategies.validation import is_finite
 

@@ -9,7 +9,7 @@ from typing import Final
 from msgspec import Struct, field
 
 from fog_common.runtime.machine import Numbers
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.compression.messages import Receipt, RoundReceipt, Stamp
 
 ACCOUNTED: Final = 3

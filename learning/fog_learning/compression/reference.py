@@ -10,7 +10,7 @@ from msgspec import Struct, field
 from fog_common.runtime.machine import Command, Handle, Numbers, Ref, Run, Tag
 from fog_learning.compression.held import ChangeLog, CodedChange, HeldModel
 from fog_learning.compression.messages import CHANGES, Delivery
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 
 MODELS: Final = 4
 """A new snapshot replaces the changes once they have as many bytes as so many models."""

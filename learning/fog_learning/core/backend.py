@@ -16,8 +16,8 @@ from typing import Any, Final, Protocol
 
 from fog_common.errors import ConfigError
 from fog_common.telemetry.speed import Speed
-from fog_common.wire.findings import BlockReport, ClassSet
-from fog_common.wire.inputs import ExampleSet, Inputs
+from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
+from fog_common.wire.data.inputs import ExampleSet, Inputs
 from fog_learning.job.sections import JobFile
 
 OpResult = tuple[dict[str, Any], dict[str, float]]
@@ -29,9 +29,9 @@ BACKENDS: Final = {
     "learner": ("fog_learning.training.backends.learner", "LearnerBackend"),
     "onnx": ("fog_learning.serving.onnx_backend", "OnnxBackend"),
     "exports": ("fog_learning.serving.export_backend", "ExportBackend"),
-    "standin_sessions": ("fog_sim.standins.sessions", "StandinSessions"),
-    "standin": ("fog_sim.standins.integers", "StandinBackend"),
-    "shares": ("fog_sim.standins.shares", "SharesBackend"),
+    "standin_sessions": ("fog_lab.testbed.standins.sessions", "StandinSessions"),
+    "standin": ("fog_lab.testbed.standins.integers", "StandinBackend"),
+    "shares": ("fog_lab.testbed.standins.shares", "SharesBackend"),
 }
 """Name -> (module, class). A module is imported when its backend is opened."""
 

@@ -21,10 +21,10 @@ from fog_learning.core.costs.demands import Demands
 from fog_learning.core.costs.traffic import Count
 from fog_learning.core.features import Feature
 from fog_learning.core.job_metrics import EVALUATION_LOSS, JobMetrics, named_metrics
-from fog_learning.core.ledger import Ledger
 from fog_learning.core.op import Op
 from fog_learning.core.op_table import GRANT
-from fog_learning.job.idle import Idle
+from fog_learning.core.round_log import Ledger
+from fog_learning.job.ineffective_keys import Idle
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec, Shape, is_own, needs_node
 

@@ -15,19 +15,19 @@ import msgspec
 from blake3 import blake3
 from msgspec.structs import replace
 
+from fog_common.compat.formats import FORMAT, check_format
 from fog_common.errors import ConfigError, Refused, WireError
-from fog_common.formats import FORMAT, check_format
 from fog_common.sealing.vocabulary import with_words
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD, FORMAT_KEY, ModelCard, Version1Data
-from fog_common.wire.inputs import Inputs, Scale
-from fog_common.wire.media import TextInput
-from fog_common.wire.own_models import overlaid
+from fog_common.wire.control.personalised_models import overlaid
+from fog_common.wire.data.inputs import Inputs, Scale
+from fog_common.wire.data.media import TextInput
 from fog_common.wire.tensors import layout
 from fog_learning.core import model_card_v1
 from fog_learning.core.registry import method_of, plan_of
-from fog_learning.data.columns import model_for
 from fog_learning.data.scaling import AS_STORED
+from fog_learning.data.tables.columns import model_for
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.flower import strategy_text
 from fog_learning.job.pretrained import pretrained_of

@@ -9,7 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from fog_common.wire.api.jobs import ModelCard, Version1Data
-from fog_common.wire.inputs import Inputs
+from fog_common.wire.data.inputs import Inputs
 from fog_learning.data.known import known
 from fog_learning.models.layers import Shape
 

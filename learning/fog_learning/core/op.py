@@ -12,7 +12,7 @@ from typing import Any, Final, Literal
 
 from msgspec import Struct
 
-from fog_common.wire.consent import Statistic
+from fog_common.wire.data.consent import Statistic
 
 Arguments = Mapping[str, float | int | str]
 """Numbers and names that a machine gives to a Run."""

@@ -1,6 +1,6 @@
 """The learning methods that this process may load, and the strict reading of a job's `method` section.
 
-The methods in `fog_learning.methods` (one folder each) are always allowed. Others come with installed packages: an entry point of the group
+The methods in `methods/` and `research/` (one folder each) are always allowed. Others come with installed packages: an entry point of the group
 `foglearn.methods`, whose name is the method's and whose object is its descriptor, and the method's name in the configuration of the
 process (`methods: [NAME, ...]` of agent, coordinator and fogctl). A job only names a method; it never brings code along.
 """
@@ -10,23 +10,28 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from importlib import import_module
-from pkgutil import iter_modules
+from pathlib import Path
 from typing import Final, get_args
 
 from msgspec import Struct
 
 from fog_common import config
 from fog_common.errors import ConfigError
-from fog_common.runtime.personalised_models import OwnTerms
+from fog_common.runtime.checkpoints.personalised_models import OwnTerms
 from fog_common.telemetry.metrics import METRICS
-from fog_common.wire.api.shown import TAKEN
+from fog_common.wire.api.json_form import TAKEN
 from fog_learning.core.job_checks.adaptive import check_adaptive
 from fog_learning.core.job_checks.anomalies import check_anomalies
 from fog_learning.core.job_checks.train_options import check_train_options
 from fog_learning.core.method import Method, Section
 from fog_learning.job.sections import JobFile, OwnModels
 
-SHIPPED: Final = "fog_learning.methods"
+SHIPPED: Final = {
+    file.parent.name: f"fog_learning.{folder}.{file.parent.name}.method:METHOD"
+    for folder in ("methods", "research")
+    for file in (Path(__file__).parents[1] / folder).glob("*/method.py")
+}
+"""The name of each method of this package -> its descriptor."""
 GROUP: Final = "foglearn.methods"
 OF_JOBS: Final = {"", *(metric.name for metric in METRICS if metric.labels == ("job",))}
 """Metrics that a headline number may have; '' = `fog_job_headline` alone."""
@@ -38,7 +43,7 @@ class Methods(Mapping[str, Method]):
     """Name -> descriptor, for the methods that the process may load. A descriptor is imported when it is asked for."""
 
     def __init__(self, shipped: Iterable[str]) -> None:
-        self._targets = {name: f"{SHIPPED}.{name}.method:METHOD" for name in sorted(shipped)}
+        self._targets = {name: SHIPPED[name] for name in sorted(shipped)}
         self._loaded: dict[str, Method] = {}
 
     def allow(self, names: Iterable[str]) -> None:
@@ -97,7 +102,7 @@ class Methods(Mapping[str, Method]):
         return len(self._targets)
 
 
-METHODS: Final = Methods(module.name for module in iter_modules(import_module(SHIPPED).__path__) if module.ispkg)
+METHODS: Final = Methods(SHIPPED)
 
 
 def method_of(job: JobFile) -> Method:

@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from fog_learning.job.idle import Idle
+from fog_learning.job.ineffective_keys import Idle
 from fog_learning.job.sections import BlockName, Count, NotNegative, Positive
 
 START_LOSS: Final = "start_loss"

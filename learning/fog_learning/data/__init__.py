@@ -14,21 +14,21 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from fog_common import disclosure  # `public` is a module of this package
+from fog_common import disclosure
 from fog_common.disclosure import Problem, problem_of
-from fog_common.wire.inputs import Scale
+from fog_common.wire.data.inputs import Scale
+from fog_learning.data.array_files.idx import load_idx
+from fog_learning.data.array_files.npz import load_npz
+from fog_learning.data.array_files.sklearn_sets import load_diabetes, load_digits
 from fog_learning.data.base import Columns, DataError, Dataset, NoData
-from fog_learning.data.idx import load_idx
-from fog_learning.data.images import IMAGE_SUFFIXES, images_in, load_folders
+from fog_learning.data.images.folders import IMAGE_SUFFIXES, images_in, load_folders
 from fog_learning.data.known import DATASETS, DatasetEntry, known, known_shape, known_test_examples, known_value_bytes
-from fog_learning.data.label_warnings import likely_mistakes
 from fog_learning.data.lazy import LazyRows
-from fog_learning.data.npz import load_npz
-from fog_learning.data.partition import check_partition, partition
-from fog_learning.data.parts import no_labels, visible
-from fog_learning.data.sklearn_sets import load_diabetes, load_digits
-from fog_learning.data.tables import load_csv
-from fog_learning.data.windows import load_windows
+from fog_learning.data.series.windows import load_windows
+from fog_learning.data.splits.partition import check_partition, partition
+from fog_learning.data.tables.dataset import load_csv
+from fog_learning.data.tables.label_warnings import likely_mistakes
+from fog_learning.data.train_test import no_labels, visible
 
 __all__ = [
     "DATASETS",

@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 
-from fog_common.wire.inputs import ColumnKind, InputColumn, Scale
-from fog_common.wire.media import ImageInput, TextInput
-from fog_common.wire.windows import Windowing
+from fog_common.wire.data.inputs import ColumnKind, InputColumn, Scale
+from fog_common.wire.data.media import ImageInput, TextInput
+from fog_common.wire.data.windows import Windowing
 from fog_learning.data.errors import DataError as DataError  # noqa: PLC0414
 from fog_learning.data.errors import NoData as NoData  # noqa: PLC0414
 from fog_learning.data.errors import Unclear as Unclear  # noqa: PLC0414
-from fog_learning.data.streams import stream
+from fog_learning.data.random_streams import stream
 from fog_learning.job.images import ImageSection
 from fog_learning.job.table_format import TableFormat
 
@@ -102,12 +102,12 @@ class Dataset:
     """Rows without labels, as stored, of a job with `data.public`."""
     columns: tuple[InputColumn, ...] = ()
     """One for each of `features`, with all words of the files; (): all are numbers, of which none is missing. x then holds raw values: the place
-    of a word in its column's `words`, and NaN for a missing value. `fog_learning.data.encoding.encoded_rows` makes a model's numbers of them."""
+    of a word in its column's `words`, and NaN for a missing value. `fog_learning.data.tables.encoding.encoded_rows` makes a model's numbers of them."""
     windows: Windowing | None = None
     """How the rows of a table became the examples; None: each is one."""
     train_spans: Array | None = None
     """Of windows, int64 (training examples, 3): the number of its group, its first row and the end of its rows, those of a forecast included. Rows
-    are counted by group, then by time. Whoever holds some of them out does so with `fog_learning.data.by_time`."""
+    are counted by group, then by time. Whoever holds some of them out does so with `fog_learning.data.series.holdout`."""
     image: ImageInput | None = None
     """How image files became the examples."""
     text: TextInput | None = None

@@ -15,13 +15,13 @@ from typing import Final
 import msgspec
 
 from fog_common.disclosure import SEE_CHECK, problem_of
-from fog_common.wire.contents import Contents
+from fog_common.wire.data.contents import Contents
 from fog_learning.data import Columns, load_dataset, unpacked
 from fog_learning.data.base import DataError, Unclear
-from fog_learning.data.choice import listed
-from fog_learning.data.images import load_folders
-from fog_learning.data.table_files import table_files
-from fog_learning.data.table_reader import open_table
+from fog_learning.data.images.folders import load_folders
+from fog_learning.data.tables.column_roles import listed
+from fog_learning.data.tables.files import table_files
+from fog_learning.data.tables.reader import open_table
 
 SHOWN: Final = 10
 """Classes and columns that are named."""
@@ -55,7 +55,7 @@ def contents(name: str, path: str, headers: bool = False) -> Contents:
 
 def surveyed(name: str, path: str, columns: Columns) -> Columns:
     """The columns with a size for large photos, where no job gives one."""
-    from fog_learning.data.image_rows import DEFAULT_SIZE, PHOTO_PIXELS
+    from fog_learning.data.images.rows import DEFAULT_SIZE, PHOTO_PIXELS
 
     try:
         found = load_folders(name, unpacked(Path(path).expanduser()), Columns(reading="headers"))

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_common.deprecation import old_names
-from fog_common.wire.inputs import ExampleSet, Moments, NodeColumn
+from fog_common.compat.deprecation import old_names
+from fog_common.wire.data.inputs import ExampleSet, Moments, NodeColumn
 from fog_learning.data.base import Dataset
-from fog_learning.data.columns import LEAST_ROWS, UNSCALED
 from fog_learning.data.lazy import blocks
+from fog_learning.data.tables.columns import LEAST_ROWS, UNSCALED
 from fog_learning.job.sections import Data
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.wire.inputs import ExampleSet, InputColumn, Inputs, Moments, Scale
-from fog_learning.data.columns import UNSCALED, kinds_of
+from fog_common.wire.data.inputs import ExampleSet, InputColumn, Inputs, Moments, Scale
+from fog_learning.data.tables.columns import UNSCALED, kinds_of
 from fog_learning.job.sections import Data, GivenScale
 
 AS_STORED = Scale((0.0,), (1.0,))
@@ -22,7 +22,7 @@ FLOAT32_STEP: Final = 2.0**-23
 def inputs_of(data: Data, examples: Iterable[ExampleSet]) -> Inputs:
     """Inputs of a job whose nodes have these examples, at least one. ConfigError if none of them may tell its moments, and one must.
 
-    With `columns`, they are the inputs of raw rows, which `fog_learning.data.columns.widened` completes.
+    With `columns`, they are the inputs of raw rows, which `fog_learning.data.tables.columns.widened` completes.
     """
     sets = list(examples)
     first, told = sets[0], [each.moments for each in sets if each.moments is not None]

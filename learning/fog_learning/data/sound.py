@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
-from fog_common.wire.media import MAX_RATE, SoundInput
+from fog_common.wire.data.media import MAX_RATE, SoundInput
 from fog_learning.data.errors import DataError
 
 Array = np.ndarray[Any, Any]

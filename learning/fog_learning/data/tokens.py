@@ -9,7 +9,7 @@ from unicodedata import normalize
 import numpy as np
 
 from fog_common.disclosure import public
-from fog_common.wire.media import NO_TOKEN
+from fog_common.wire.data.media import NO_TOKEN
 from fog_learning.data.errors import DataError
 
 CHARACTERS_PER_TOKEN: Final = 64

@@ -9,15 +9,15 @@ from pathlib import Path
 
 import numpy as np
 
-from fog_common.wire.inputs import Inputs
+from fog_common.wire.data.inputs import Inputs
 from fog_learning.data import Columns, DataError, load_dataset
 from fog_learning.data.base import stratified_split
-from fog_learning.data.choice import LABEL_COLUMNS
 from fog_learning.data.labels import word
 from fog_learning.data.moments import moments
-from fog_learning.data.parts import HOLDOUT, chosen
 from fog_learning.data.scaling import scale_of
-from fog_learning.data.tables import table_by_place
+from fog_learning.data.tables.column_roles import LABEL_COLUMNS
+from fog_learning.data.tables.dataset import table_by_place
+from fog_learning.data.train_test import HOLDOUT, chosen
 
 
 def measured_inputs(name: str, place: Path) -> tuple[Inputs, int]:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from fog_common.deprecation import old_names
+from fog_common.compat.deprecation import old_names
 
 Rule = Literal["mean", "clipped", "median", "trimmed_mean", "krum", "multi_krum", "each"]
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_learning.job.aggregation import SPARE
-from fog_learning.job.idle import Idle
+from fog_learning.job.ineffective_keys import Idle
 from fog_learning.job.objectives import OBJECTIVES, Prices
 from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import Data, Evaluation, GivenScale, JobFile, Partition, Topology

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct
 
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 
 KeptFraction = Annotated[float, Meta(gt=0, le=1)]
 WITH_AMOUNT: Final = ("quantize", "topk", "ternary", "tcs", "lowrank")

@@ -8,7 +8,7 @@ from msgspec import UNSET
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.serving import Precision
+from fog_common.wire.serving.deployment import Precision
 
 EXPORT: Final = "export"
 CODE_KEYS: Final = ("import", "flower", "arguments", "shipped", "timeout_s")

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import UNSET, Meta
 
 from fog_common.errors import ConfigError
-from fog_common.wire.inputs import FlowerStrategy
+from fog_common.wire.data.inputs import FlowerStrategy
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.sections import JobFile
 

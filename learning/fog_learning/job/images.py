@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from fog_common.wire.media import Fit, Side
+from fog_common.wire.data.media import Fit, Side
 
 
 class ImageSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -7,10 +7,10 @@ from typing import Annotated, Any, Final, Literal
 from msgspec import Meta, Struct, field
 from msgspec.structs import force_setattr
 
-from fog_common.mismatch import problems
+from fog_common.config.mismatch import problems
 from fog_common.wire.api import models
-from fog_common.wire.projects import ShippedProject
-from fog_common.wire.serving import StoredFile
+from fog_common.wire.files.projects import ShippedProject
+from fog_common.wire.serving.deployment import StoredFile
 from fog_learning.job.metric_names import plain_name
 
 Reference = Annotated[str, Meta(pattern=r"^([A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*)?\Z", description='"module:Name", such as "train:MyLearner"')]

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from fog_learning.job.place import Place
+from fog_learning.job.node_profile import Place
 
 Price = Annotated[float, Meta(ge=0)]
 TIE: Final = 1e-9

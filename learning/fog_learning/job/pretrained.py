@@ -9,8 +9,8 @@ from msgspec import Meta, Struct
 
 from fog_common import config
 from fog_common.errors import ConfigError
-from fog_common.wire.media import ImageInput, TokenCount
-from fog_common.wire.serving import StoredFile
+from fog_common.wire.data.media import ImageInput, TokenCount
+from fog_common.wire.serving.deployment import StoredFile
 
 PRETRAINED: Final = "pretrained"
 

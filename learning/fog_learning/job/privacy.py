@@ -8,7 +8,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import force_setattr
 
 from fog_common.privacy.budget import DELTA, Delta, Epsilon
-from fog_common.wire.consent import Sharing
+from fog_common.wire.data.consent import Sharing
 
 SMALLEST_GROUP: Final = 3
 """Of secure aggregation. Each of two nodes could subtract its own update from the sum."""

@@ -9,8 +9,8 @@ from msgspec import UNSET, Struct
 from fog_common import config
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import Reference, split_reference
-from fog_common.wire.modules import ShippedModule
-from fog_common.wire.serving import Precision, StoredFile
+from fog_common.wire.files.modules import ShippedModule
+from fog_common.wire.serving.deployment import Precision, StoredFile
 from fog_learning.job.learner import LearnerSection
 from fog_learning.job.sections import JobFile
 

@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from fog_common.wire.api.models import Reference
-from fog_common.wire.serving import StoredFile
+from fog_common.wire.serving.deployment import StoredFile
 
 
 class Retrain(Struct, frozen=True, forbid_unknown_fields=True):

@@ -16,18 +16,18 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
 from fog_common.ids import Id
-from fog_common.wire.inputs import ColumnKind
+from fog_common.wire.data.inputs import ColumnKind
 from fog_common.wire.types import FEW
 from fog_learning.job.aggregation import Aggregation, Rule
 from fog_learning.job.compression import Compression
 from fog_learning.job.contributions import Contributions, ValuationRule
 from fog_learning.job.images import ImageSection
 from fog_learning.job.learner import LearnerSection
+from fog_learning.job.lr_schedule import Kind, Schedule
 from fog_learning.job.objectives import DEFAULT_OBJECTIVE, OBJECTIVES, Prices
 from fog_learning.job.participation import Participation
 from fog_learning.job.privacy import Privacy as Privacy  # noqa: PLC0414
 from fog_learning.job.retrain import Retrain
-from fog_learning.job.schedule import Kind, Schedule
 from fog_learning.job.strategy import StrategySection
 from fog_learning.job.table_format import TableFormat
 from fog_learning.job.views import WHOLE, Transform, View
@@ -207,7 +207,7 @@ class Data(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def moves(self) -> bool:
-        """Rows may move between any two nodes with data. Each pair needs consent (fog_common.wire.consent), and the job does without those that lack it."""
+        """Rows may move between any two nodes with data. Each pair needs consent (fog_common.wire.data.consent), and the job does without those that lack it."""
         return self.arrive is not None or self.shared is not None
 
     @property

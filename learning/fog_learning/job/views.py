@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from fog_common.ids import Id
-from fog_common.wire.inputs import Inputs
+from fog_common.wire.data.inputs import Inputs
 
 Transform = Literal["none", "gaussian_blur", "random_erasure", "horizontal_flip", "vertical_flip", "random_crop"]
 

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from fog_common.errors import ConfigError
-from fog_common.wire.serving import StoredFile
+from fog_common.wire.serving.deployment import StoredFile
 from fog_learning.job.pretrained import pretrained_of
 
 

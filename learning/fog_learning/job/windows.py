@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from fog_common.wire.windows import Rows, Windowing
+from fog_common.wire.data.windows import Rows, Windowing
 
 ColumnName = Annotated[str, Meta(min_length=1, max_length=1000)]
 

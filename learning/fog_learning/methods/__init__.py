@@ -5,7 +5,7 @@ Read `fedavg/method.py` first.
 
 from typing import TYPE_CHECKING
 
-from fog_common.deprecation import old_names
+from fog_common.compat.deprecation import old_names
 
 if not TYPE_CHECKING:
     __getattr__ = old_names(__name__)

@@ -16,7 +16,7 @@ from fog_common import config
 from fog_common.errors import ConfigError, Refused
 from fog_common.ids import is_id
 from fog_common.wire.api.models import Reference
-from fog_common.wire.modules import pinned_module
+from fog_common.wire.files.modules import pinned_module
 from fog_learning.job.pretrained import PRETRAINED, Pretrained, is_pretrained, pretrained_of
 from fog_learning.models.exits import EXIT_KEYS, exit_keys, with_exits
 from fog_learning.models.layers import Shape

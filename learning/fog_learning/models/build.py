@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 import torch
 from torch import Tensor, nn
 
-from fog_common.backports import assert_never
+from fog_common.compat.backports import assert_never
 from fog_common.errors import ConfigError
 from fog_learning.models.custom_checks import complete
 from fog_learning.models.initial_weights import draw_weights

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError
-from fog_common.wire.serving import MOST_EXITS
+from fog_common.wire.serving.deployment import MOST_EXITS
 from fog_learning.models.layers import Flatten, Layer, Linear, MaxPool
 from fog_learning.models.spec import Block, ModelSpec, SideHead
 

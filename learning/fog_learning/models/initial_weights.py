@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_learning.data.streams import stream
+from fog_learning.data.random_streams import stream
 from fog_learning.models.layers import Conv, GroupNorm, Linear, Shape
 from fog_learning.models.spec import ModelSpec
 

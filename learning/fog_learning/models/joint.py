@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn.functional import linear
 
 from fog_common.errors import ConfigError
-from fog_learning.data.streams import stream
+from fog_learning.data.random_streams import stream
 from fog_learning.models.build import build
 from fog_learning.models.layers import Shape
 from fog_learning.models.module_cuts import outline

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from fog_common.errors import ConfigError
-from fog_common.quiet import quiet_export
+from fog_common.system.quiet_exporter import quiet_export
 from fog_learning.models.custom_checks import takes_whole
 from fog_learning.models.layers import Shape
 from fog_learning.models.spec import BlockFacts

@@ -8,7 +8,7 @@ from typing import Any
 from msgspec import Struct
 
 from fog_common.errors import ConfigError
-from fog_common.wire.modules import ShippedModule
+from fog_common.wire.files.modules import ShippedModule
 from fog_learning.models.layers import Layer, Shape
 
 

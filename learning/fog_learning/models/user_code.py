@@ -1,6 +1,6 @@
 """Loading a user's model code: an installed module, or a shipped one that this process may run. Importing this file imports no torch.
 
-A Learner or a Strategy is loaded in a process of its own instead (fog_learning.training.child).
+A Learner or a Strategy is loaded in a process of its own instead (fog_learning.training.process.child).
 A shipped file is read once: the bytes whose digest was checked stay in memory, and are the ones that are compiled.
 """
 
@@ -17,7 +17,7 @@ from typing import Any, Final
 from blake3 import blake3
 
 from fog_common.errors import ConfigError, Refused
-from fog_common.wire.modules import MAX_MODULE_BYTES, ShippedModule
+from fog_common.wire.files.modules import MAX_MODULE_BYTES, ShippedModule
 from fog_learning.models.spec import ModelSpec
 
 NOT_SUBMITTED: Final = 'model.module: only a job that is submitted gets a module of the registry; here, use `import: "FILE:Factory"` instead'

@@ -15,9 +15,9 @@ from fog_common.errors import FogError, OpError, Refused
 from fog_common.privacy.accountant import Charge, epsilon, noise_multiplier
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.privacy.ledger import Entry, Ledgers, Purpose, missing, spent
+from fog_common.runtime.checkpoints.task_log import TaskLog
 from fog_common.runtime.machine import Numbers
-from fog_common.runtime.task_log import TaskLog
-from fog_common.wire.privacy import EPSILON_SPENT
+from fog_common.wire.security.privacy import EPSILON_SPENT
 from fog_learning.core.backend import Backend, OpResult
 from fog_learning.core.noisy_accuracy import noisy_part
 from fog_learning.core.op import FINAL

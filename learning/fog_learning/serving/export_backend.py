@@ -16,13 +16,13 @@ from msgspec.structs import replace
 from fog_common.disclosure import problem_of, public
 from fog_common.errors import ConfigError, FogError
 from fog_common.telemetry.speed import Speed
-from fog_common.wire.findings import BlockReport, ClassSet
-from fog_common.wire.inputs import ExampleSet, Inputs
+from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
+from fog_common.wire.data.inputs import ExampleSet, Inputs
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import function_of
 from fog_learning.core.registry import plan_of
 from fog_learning.data import Columns, Dataset, load_dataset
-from fog_learning.data.exit_holdout import exit_split
+from fog_learning.data.splits.exit_holdout import exit_split
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.registered import card_learner, registered_model
 from fog_learning.job.sections import JobFile
@@ -31,7 +31,7 @@ from fog_learning.models.exits import exit_keys
 from fog_learning.serving.export.plan import ExportPlan
 from fog_learning.training.backends.outline import whole_dataset
 from fog_learning.training.backends.pretrained_rows import reader_for
-from fog_learning.training.process import LearnerProcess
+from fog_learning.training.process.parent import LearnerProcess
 
 
 class ExportBackend:

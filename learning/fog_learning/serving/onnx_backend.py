@@ -12,9 +12,9 @@ import onnxruntime
 from numpy.typing import NDArray
 
 from fog_common.errors import OpError
-from fog_common.wire.serving import Export
+from fog_common.wire.serving.deployment import Export
 from fog_common.wire.text import printable
-from fog_learning.data.served_columns import fits
+from fog_learning.data.requests.served_columns import fits
 from fog_learning.serving.inference.checks import has_varying_cost
 from fog_learning.serving.inference.session import BadRun, Feed, Runnable, Terminable
 from fog_learning.serving.session_backend import SessionBackend, modelled_seconds

@@ -9,9 +9,9 @@ from weakref import WeakValueDictionary
 
 from fog_common.errors import OpError, WireError
 from fog_common.telemetry.speed import Speed
-from fog_common.wire.findings import BlockReport, ClassSet
-from fog_common.wire.inputs import ExampleSet, Inputs
-from fog_common.wire.serving import Export, Signature, StoredFile
+from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
+from fog_common.wire.data.inputs import ExampleSet, Inputs
+from fog_common.wire.serving.deployment import Export, Signature, StoredFile
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import function_of
 from fog_learning.core.registry import method_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Any, Final
 
-from fog_common.program.board import unused_gpu
+from fog_common.system.board import unused_gpu
 
 MAX_CAUSE_CHARS: Final = 200
 

@@ -20,8 +20,8 @@ from torch.nn.functional import cross_entropy
 
 from fog_common.disclosure import Problem, joined, public
 from fog_common.errors import ConfigError, OpError
-from fog_common.program.heap import release_spare
 from fog_common.runtime.machine import Numbers
+from fog_common.system.heap import release_spare
 from fog_learning.core import arrays
 from fog_learning.core.class_counts import MOST_CLASSES
 from fog_learning.core.evaluation_sums import EXAMPLES, rated_numbers

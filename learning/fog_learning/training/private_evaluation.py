@@ -13,8 +13,8 @@ from fog_common.runtime.machine import Numbers
 from fog_learning.training.backends.row_sources import Examples
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.batch_size import evaluation_batch
+from fog_learning.training.dp.row_isolation import isolated
 from fog_learning.training.losses import count_hits
-from fog_learning.training.row_isolation import isolated
 from fog_learning.training.seeding import seed_from_secret
 
 

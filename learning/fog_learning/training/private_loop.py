@@ -11,7 +11,7 @@ from torch.nn.functional import cross_entropy
 
 from fog_learning.privacy.noise import Array, Mechanism
 from fog_learning.training.backends.tensors import TensorBackend
-from fog_learning.training.dp_sgd import noisy_gradients
+from fog_learning.training.dp.sgd import noisy_gradients
 from fog_learning.training.local_loop import Gradients, Slope
 from fog_learning.training.pacing import rest_if_asked
 

@@ -10,7 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import RoundRecord
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_sim.radio.station import GrantUse
 
 if TYPE_CHECKING:

@@ -12,23 +12,23 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.config import load_config
-from fog_agent.module_trust import ModuleTrust
-from fog_agent.policy import Policy
+from fog_agent.shared.config import load_config
+from fog_agent.shared.frames import WorkerSetup
+from fog_agent.shared.module_trust import ModuleTrust
+from fog_agent.shared.policy import Policy
 from fog_agent.worker.backends import first_backend
-from fog_agent.worker.frames import WorkerSetup
-from fog_common import signing
 from fog_common.bus.base import BrokerConfig
+from fog_common.crypto import code_signing
 from fog_common.errors import ConfigError, Refused
 from fog_common.runtime.machine import Peer
-from fog_common.wire.messages import DesiredJob, Placement
-from fog_common.wire.modules import ShippedModule
+from fog_common.wire.control.messages import DesiredJob, Placement
+from fog_common.wire.files.modules import ShippedModule
 from fog_learning.core.backend import Backend
 from fog_learning.core.job_reader import job_from
 from support.shipped import module_file, ran_in
 
-ADA, EVE = (signing.private_key(signing.new_key()) for _ in range(2))
-TRUST = ModuleTrust(keys=(signing.public_line(ADA) + " ada",))
+ADA, EVE = (code_signing.private_key(code_signing.new_key()) for _ in range(2))
+TRUST = ModuleTrust(keys=(code_signing.public_line(ADA) + " ada",))
 
 
 def desired(module: Any, method: dict[str, Any] | None = None) -> DesiredJob:
@@ -54,11 +54,11 @@ def _unfrozen(monkeypatch: pytest.MonkeyPatch) -> None:
     ("forged", "why"),
     [
         (lambda module: module, "is unsigned"),
-        (lambda module: signing.signed(module, EVE), "signed by a key that this node does not trust"),
-        (lambda module: replace(signing.signed(module, EVE), key=signing.public_line(ADA)), "does not match its signature"),
-        (lambda module: replace(signing.signed(module, ADA), factory="Sizes"), "does not match its signature"),
-        (lambda module: replace(signing.signed(replace(module, name="other"), ADA), name="gait"), "does not match its signature"),
-        (lambda module: replace(signing.signed(module, ADA), signature=ADA.sign(module.statement.partition(b"\n")[2]).hex()), "does not match"),
+        (lambda module: code_signing.signed(module, EVE), "signed by a key that this node does not trust"),
+        (lambda module: replace(code_signing.signed(module, EVE), key=code_signing.public_line(ADA)), "does not match its signature"),
+        (lambda module: replace(code_signing.signed(module, ADA), factory="Sizes"), "does not match its signature"),
+        (lambda module: replace(code_signing.signed(replace(module, name="other"), ADA), name="gait"), "does not match its signature"),
+        (lambda module: replace(code_signing.signed(module, ADA), signature=ADA.sign(module.statement.partition(b"\n")[2]).hex()), "does not match"),
     ],
 )
 def test_a_module_without_a_trusted_signature_does_not_run_and_is_named(tmp_path: Path, forged: Callable[[ShippedModule], ShippedModule], why: str):
@@ -69,7 +69,7 @@ def test_a_module_without_a_trusted_signature_does_not_run_and_is_named(tmp_path
 
 
 def test_a_module_that_is_altered_by_a_byte_does_not_run_under_either_digest(tmp_path: Path):
-    module = signing.signed(module_file(tmp_path, "#a")[1], ADA)
+    module = code_signing.signed(module_file(tmp_path, "#a")[1], ADA)
     path, altered = module_file(tmp_path, "#b")
     for trust in (TRUST, ModuleTrust(digests=(module.file.digest,))):
         with pytest.raises(Refused, match=r"module gait:1 .* is altered"):
@@ -81,7 +81,7 @@ def test_a_module_that_is_altered_by_a_byte_does_not_run_under_either_digest(tmp
 
 def test_the_bytes_that_were_verified_run_and_shadow_nothing(tmp_path: Path):
     path, module = module_file(tmp_path)
-    opened, search = backend(path, signing.signed(replace(module, name="sched"), ADA)), list(sys.path)
+    opened, search = backend(path, code_signing.signed(replace(module, name="sched"), ADA)), list(sys.path)
     (tmp_path / "files" / module.file.digest).write_text("raise RuntimeError('swapped')")
     assert opened.preflight() == [] and ran_in(tmp_path)
     assert hasattr(__import__("sched"), "scheduler") and sys.path == search
@@ -108,7 +108,7 @@ def test_a_trusted_file_that_makes_no_model_is_a_problem_of_the_preflight(tmp_pa
 
 
 def test_the_daemon_trusts_nothing_by_default_and_survives_nonsense(tmp_path: Path):
-    module = signing.signed(module_file(tmp_path)[1], ADA)
+    module = code_signing.signed(module_file(tmp_path)[1], ADA)
     assert "does not trust" in Policy().refusal("pi-1", desired(module))
     good = msgspec.to_builtins(module)
     for nonsense in (None, 3, [], {**good, "key": "ssh-ed25519"}, {**good, "signature": ""}, {**good, "file": {"digest": "../x", "size_bytes": 1}}):
@@ -117,15 +117,15 @@ def test_the_daemon_trusts_nothing_by_default_and_survives_nonsense(tmp_path: Pa
 
 def test_the_daemon_decides_without_cryptography(tmp_path: Path):
     script = (
-        "import sys, msgspec, fog_agent.app, fog_agent.daemon; from fog_agent.policy import Policy, DesiredJob\n"
+        "import sys, msgspec, fog_agent.app, fog_agent.daemon.service; from fog_agent.shared.policy import Policy, DesiredJob\n"
         "policy, job = msgspec.json.decode(sys.argv[1], type=tuple[Policy, DesiredJob])\n"
         "sys.exit(policy.refusal('pi-1', job) or 'cryptography' in sys.modules)"
     )
-    told = msgspec.json.encode((Policy(modules=TRUST), desired(signing.signed(module_file(tmp_path)[1], ADA))))
+    told = msgspec.json.encode((Policy(modules=TRUST), desired(code_signing.signed(module_file(tmp_path)[1], ADA))))
     subprocess.run([sys.executable, "-c", script, told], check=True)
 
 
 def test_a_key_that_is_cut_short_is_an_error_of_the_configuration(tmp_path: Path):
-    (tmp_path / "agent.yaml").write_text(f"node: pi-1\npolicy: {{modules: {{keys: [{signing.public_line(ADA)[:-1]}]}}}}\n")
+    (tmp_path / "agent.yaml").write_text(f"node: pi-1\npolicy: {{modules: {{keys: [{code_signing.public_line(ADA)[:-1]}]}}}}\n")
     with pytest.raises(ConfigError, match="fogctl model key"):
         load_config(tmp_path / "agent.yaml")

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from fog_agent import install
-from fog_agent.config import AgentConfig, load_config
+from fog_agent.commands import install
+from fog_agent.shared.config import AgentConfig, load_config
 from fog_common.errors import ConfigError
-from fog_common.program import units
+from fog_common.system import systemd_units
 from support.boards import tree
 from support.paths import ROOT
 
@@ -92,7 +92,7 @@ def test_the_agent_waits_for_no_connection_and_no_other_service():
 @pytest.fixture
 def environment(tmp_path, monkeypatch) -> Path:
     """An environment that is not hidden from services, as far as `install` can see."""
-    monkeypatch.setattr(units, "HIDDEN", ("/home/ada",))
+    monkeypatch.setattr(systemd_units, "HIDDEN", ("/home/ada",))
     return tmp_path
 
 
@@ -112,7 +112,7 @@ def test_install_plans_unit_configuration_and_what_the_configuration_needs(envir
     assert f"ExecStart={Path(sys.executable).parent}/fog-agent run" in files[folder]
     assert "LoadCredential=secret:/etc/foglearn/secret" in files[f"{folder}.d/credentials.conf"]
     bound = 'BindReadOnlyPaths="/home/ada/faces"\nBindReadOnlyPaths="/home/ada/front.safetensors"\n'
-    assert files[f"{folder}.d/paths.conf"] == f"{units.MARK}[Service]\n{bound}", "what a service does not see anyway, and no more"
+    assert files[f"{folder}.d/paths.conf"] == f"{systemd_units.MARK}[Service]\n{bound}", "what a service does not see anyway, and no more"
     assert "TimeoutStopSec=325" in files[f"{folder}.d/stop.conf"]
 
 
@@ -171,6 +171,6 @@ def test_what_would_not_run_as_a_service_is_refused_before_anything_is_written(e
 
 
 def test_an_environment_in_a_home_is_refused_with_the_way_out(environment, monkeypatch):
-    monkeypatch.setattr(units, "HIDDEN", (str(Path(sys.executable).parent),))
+    monkeypatch.setattr(systemd_units, "HIDDEN", (str(Path(sys.executable).parent),))
     with pytest.raises(ConfigError, match="/opt/foglearn"):
         planned(environment, "node: pi-1\n")

@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 import foglearn
-from fog_common.wire.serving import Signature, TensorSpec
+from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fogctl import app
 from foglearn.prediction import input_arrays
 from support.operated import Operated, spec

@@ -10,7 +10,7 @@ from threading import Barrier
 
 import msgspec
 
-from fog_common.wire.api.verbs import Question
+from fog_common.wire.api.requests import Question
 
 sys.setswitchinterval(1e-6)
 together = Barrier(4)

@@ -11,7 +11,7 @@ from bench.scale.agents import JOB, stand_ins
 from bench.scale.played import PlayedFleet
 
 from fog_common.bus.base import Connected
-from fog_common.wire.messages import Heartbeat
+from fog_common.wire.control.messages import Heartbeat
 from support.serving import ServingWorld
 
 FEW, MANY = 20, 100

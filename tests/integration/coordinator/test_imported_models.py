@@ -13,12 +13,12 @@ from support.paths import TESTS
 PROGRAM = """
 import json, sys
 from pathlib import Path
-import fog_coordinator.shell.app, fog_coordinator.shell.service, fog_coordinator.shell.scrape, fog_coordinator.api.exporter
+import fog_coordinator.shell.app, fog_coordinator.shell.service, fog_coordinator.shell.metrics_page, fog_coordinator.api.prometheus
 from fog_learning.job.sections import job_spec
 from fog_learning.core.job_reader import load_job
 from fog_common.files.store import stored_file
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.serving import Border, Export, Signature, TensorSpec
+from fog_common.wire.serving.deployment import Border, Export, Signature, TensorSpec
 from support.stand_ins import StandIn, World
 
 world = World(StandIn("cloud-1", "cloud", "cloud"), StandIn("fog-1", "fog"), *(StandIn(f"pi-{n}") for n in range(5)))
@@ -57,4 +57,4 @@ def test_the_coordinators_process_has_neither_torch_nor_numpy(tmp_path: Path) ->
     assert {"digits", "fcddt-auto", "fog", "serve", "serve-split"} <= set(told["jobs"])
     heavy = {"torch", "numpy", "sklearn", "scipy", "onnx", "onnxruntime"}
     assert not heavy & {name.partition(".")[0] for name in told["modules"]}
-    assert "fog_coordinator.placement.planner" in told["modules"], "it did what it does"
+    assert "fog_coordinator.planning.planner" in told["modules"], "it did what it does"

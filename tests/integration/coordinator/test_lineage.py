@@ -7,19 +7,19 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_agent.core import AgentCore
+from fog_agent.daemon.core import AgentCore
 from fog_common.privacy.accountant import Charge, epsilon, noise_multiplier
 from fog_common.privacy.composition import combined, guarantee, max_rdp
 from fog_common.privacy.ledger import spent
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelVersion, Provenance
-from fog_common.wire.api.verbs import FetchResult, ReadJob, ReadModel, RemoveModel
-from fog_common.wire.privacy import JobPrivacy, LineageAccount
-from fog_common.wire.serving import StoredFile
-from fog_coordinator.models.lineage import inherited_account, version_privacy
-from fog_coordinator.models.registry import ModelRegistry
+from fog_common.wire.api.requests import FetchResult, ReadJob, ReadModel, RemoveModel
+from fog_common.wire.security.privacy import JobPrivacy, LineageAccount
+from fog_common.wire.serving.deployment import StoredFile
+from fog_coordinator.registry.lineage import inherited_account, version_privacy
+from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.state.effects import EffectQueue
-from fog_sim.campaign.private import PrivacyBook
+from fog_lab.campaigns.private import PrivacyBook
 from fog_sim.costs import nominal_costs
 from fogctl.show.versions import version_lines
 from fogctl.verbs import loop

@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_common.wire import messages, topics
-from fog_common.wire.messages import Announce
-from fog_sim.campaign import chaos
+from fog_common.wire import topics
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Announce
+from fog_lab.campaigns import chaos
 from fog_sim.costs import standin_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import LinkModel

@@ -10,8 +10,8 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from fog_coordinator.api.exporter import Exporter
-from fog_sim.campaign import chaos
+from fog_coordinator.api.prometheus import Exporter
+from fog_lab.campaigns import chaos
 from fog_sim.costs import torch_backend
 from fog_sim.links import LAN, Fleet, NodeModel, Station
 from fog_sim.shape import NodePlace, uniform

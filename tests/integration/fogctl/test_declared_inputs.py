@@ -18,20 +18,20 @@ from msgspec import UNSET
 from msgspec.structs import replace
 from PIL import Image
 
-from fog_agent.devices.forms import form_of
-from fog_agent.http.errors import HttpError
-from fog_agent.http.label_page import _declared
-from fog_agent.monitor.sampling import AnsweredRows
+from fog_agent.worker.devices.formats import form_of
+from fog_agent.worker.http.label_page import _declared
+from fog_agent.worker.monitor.sampling import AnsweredRows
+from fog_agent.worker.request_errors import HttpError
 from fog_common.errors import ConfigError
-from fog_coordinator.serving.candidate import _changes
+from fog_coordinator.serving.rollout_candidate import _changes
 from fog_learning.serving.export.declarations import declare
 from fog_learning.serving.export.files import checked_file
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.messages import InferTensor, packed_bytes
 from fog_learning.serving.results.file_inputs import take_files
-from fogctl.local_model import LocalModel
-from fogctl.served_answers import served_answers
+from fogctl.prediction.local_model import LocalModel
+from fogctl.prediction.served_answers import served_answers
 from fogctl.show.answers import answer_lines
 from foglearn.declaration import Declaration
 from foglearn.prediction import input_arrays, predict

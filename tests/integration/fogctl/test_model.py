@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fog_common.wire.inputs import Scale
+from fog_common.wire.data.inputs import Scale
 from support.cli import completed, data_of
 from support.exported import small_export, small_result
 from support.operated import Operated

@@ -16,8 +16,8 @@ from safetensors.torch import load
 from sklearn.metrics import confusion_matrix, f1_score, recall_score
 
 from fog_common.wire.api.jobs import JobStatus
-from fog_common.wire.api.verbs import FetchResult, ReadJob
-from fog_coordinator.api.exporter import Exporter
+from fog_common.wire.api.requests import FetchResult, ReadJob
+from fog_coordinator.api.prometheus import Exporter
 from fog_sim import worker
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS

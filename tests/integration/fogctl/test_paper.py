@@ -9,10 +9,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fog_learning.environments.film.flight import record_flight
-from fog_learning.environments.uav_settings import UavSettings
-from fog_sim.experiments import EXPERIMENTS, Experiment, Outcome
-from fog_sim.experiments.base import Animation
+from fog_lab.papers import EXPERIMENTS, Experiment, Outcome
+from fog_lab.papers.base import Animation
+from fog_learning.research.environments.film.flight import record_flight
+from fog_learning.research.environments.uav_settings import UavSettings
 from support.cli import data_of, run
 from support.runs import stopped_once
 
@@ -21,7 +21,7 @@ COMMAND = ("paper", "run", "naware-theorems")
 
 @pytest.fixture
 def diary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr("fog_sim.experiments.naware_theorems.run", partial(stopped_once, tmp_path / "diary"))
+    monkeypatch.setattr("fog_lab.papers.network_aware.theorems.run", partial(stopped_once, tmp_path / "diary"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     return tmp_path / "diary"
 

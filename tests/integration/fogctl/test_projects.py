@@ -14,12 +14,12 @@ from fog_common.errors import ConfigError
 from fog_common.files.store import stored_file
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.api.verbs import SubmitJob
-from fog_common.wire.projects import job_learner_files
-from fog_common.wire.serving import StoredFile
+from fog_common.wire.api.requests import SubmitJob
+from fog_common.wire.files.projects import job_learner_files
+from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.core import Core
 from fog_coordinator.files.holdings import SWEEP_S
-from fog_coordinator.lifecycle.pinning import pin
+from fog_coordinator.jobs.version_pinning import pin
 from fog_learning.core.arrays import Arrays
 from fog_learning.job.weights import with_local_weights
 from fog_learning.training.backends.base_weights import load_weights

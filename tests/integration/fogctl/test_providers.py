@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from fog_agent.worker.backends import with_providers
-from fog_common.wire.api.verbs import ReadNode
-from fog_common.wire.serving import ProviderState
+from fog_common.wire.api.requests import ReadNode
+from fog_common.wire.serving.deployment import ProviderState
 from fogctl.show.servers import server_lines
 from fogctl.verbs.nodes import node_lines
 from support.serving import ServingWorld

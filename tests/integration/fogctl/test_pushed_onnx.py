@@ -15,18 +15,18 @@ from msgspec.structs import replace
 from onnx import ModelProto, TensorProto, helper, numpy_helper
 from PIL import Image
 
-from fog_agent.http.request import parse_request
-from fog_agent.http.response import encode_answer, model_metadata, needed_outputs
+from fog_agent.worker.http.request import parse_request
+from fog_agent.worker.http.response import encode_answer, model_metadata, needed_outputs
 from fog_common.errors import ConfigError
 from fog_common.runtime.requests import Offering
-from fog_common.wire.serving import Release
+from fog_common.wire.serving.deployment import Release
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.checks import request_problem
 from fog_learning.serving.inference.computing import _alone
 from fog_learning.serving.inference.messages import InferAnswer, InferRequest
 from fog_learning.serving.inference.session import ModelSession, feed_of
 from fog_learning.serving.onnx_backend import CpuGraph, runtime_session
-from fogctl.served_answers import served_answers
+from fogctl.prediction.served_answers import served_answers
 from fogctl.show.answers import answer_lines
 from foglearn.prediction import input_arrays, predict
 from foglearn.registry import model_source

@@ -18,17 +18,17 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from msgspec.structs import replace
 
 from fog_common.wire.api.logs import WorkerLog
-from fog_common.wire.api.verbs import ReadJob
-from fog_common.wire.monitoring import DriftState
-from fog_coordinator.api import servers
-from fog_coordinator.placement.planner import model_of
-from fog_coordinator.serving.reports import serving_state
+from fog_common.wire.api.requests import ReadJob
+from fog_common.wire.serving.monitoring import DriftState
+from fog_coordinator.api import serving_status
+from fog_coordinator.planning.planner import model_of
+from fog_coordinator.state.serving.reports import serving_state
+from fog_lab.papers.base import Experiment, Outcome, ResultTable, TableRow
+from fog_lab.testbed.standins.integers import StandinBackend
 from fog_learning.job.sections import JobFile
 from fog_sim.costs import Costs, model_costs
-from fog_sim.experiments.base import Experiment, Outcome, ResultTable, TableRow
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.shape import NodePlace
-from fog_sim.standins.integers import StandinBackend
 from fog_sim.world import Simulation
 from fogctl.app import app
 from fogctl.verbs.doctor import Check
@@ -153,7 +153,9 @@ def serving(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     world.nodes["node-3"].profile = replace(world.nodes["node-3"].profile, onnx=False)
     world.nodes["node-1"].profile = replace(world.nodes["node-1"].profile, torch=False)
     world.wait(3.0)
-    monkeypatch.setattr(servers, "serving_state", lambda *given: (state := serving_state(*given)) and replace(state, url="http://127.0.0.1:8000"))
+    monkeypatch.setattr(
+        serving_status, "serving_state", lambda *given: (state := serving_state(*given)) and replace(state, url="http://127.0.0.1:8000")
+    )
     Path("serve.yaml").write_text((ROOT / "examples" / "serve.yaml").read_text())
     world.add_model(name="digits")
     terminal.type("serve digits --on tier=egde", "sim serve.yaml", code=2)
@@ -228,7 +230,9 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fogctl.verbs.doctor.machine", lambda: [Check("python", "ok", "3.12.1, 64 bit")])
     monkeypatch.setattr("fogctl.verbs.doctor.fleet", lambda _: [Check("access list", "warning", "anybody may send in anybody's name", advice)])
     answers = [{"row": f"rows.csv:{row}", "answer": "lorry", "scores": {"lorry": 0.9}} for row in (2, 3)]
-    monkeypatch.setattr("fogctl.answers.answers", lambda *_: {"answers": answers, "accuracy": 0.5, "labelled": 2, "column_order": None, "notes": []})
+    monkeypatch.setattr(
+        "fogctl.prediction.answers.answers", lambda *_: {"answers": answers, "accuracy": 0.5, "labelled": 2, "column_order": None, "notes": []}
+    )
     note = "a note that is too long to stand beside the figures on a narrow terminal"
     outcome = Outcome(
         rows=[

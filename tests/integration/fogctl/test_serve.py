@@ -12,7 +12,7 @@ import pytest
 from fog_common.errors import ConfigError, Refused, TimedOut
 from fog_common.wire.api.models import ModelDetails
 from fog_common.wire.api.serving import ServerShown, ServingShown
-from fog_common.wire.serving import ServedColumn, Signature, TensorSpec
+from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
 from fogctl.jobfile import read_spec
 from fogctl.show.servers import asking_lines
 from fogctl.show.versions import version_lines

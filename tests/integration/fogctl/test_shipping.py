@@ -10,14 +10,14 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed448 import Ed448PrivateKey
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, NoEncryption, PrivateFormat
 
-from fog_common import signing
+from fog_common.crypto import code_signing
 from fog_common.files.store import stored_file
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.api.verbs import ListModels, ReadJob, ReadModel, SubmitJob
-from fog_common.wire.modules import ShippedModule
+from fog_common.wire.api.requests import ListModels, ReadJob, ReadModel, SubmitJob
+from fog_common.wire.files.modules import ShippedModule
 from fog_coordinator.core import Core
-from fog_coordinator.lifecycle.pinning import pin
+from fog_coordinator.jobs.version_pinning import pin
 from fog_learning.models import model_name
 from support.operated import Operated
 from support.shipped import module_file, ran_in
@@ -81,7 +81,9 @@ def test_a_job_keeps_the_version_of_its_submit_and_nobody_runs_it_on_the_way(ter
     module_file(tmp_path, "#")
     assert "is gait:2" in said(terminal, PUSH) and terminal.client.ask(SubmitJob(WAITS, "once")).repeated
     module = module_of(terminal)
-    assert (module.reference, module.file, module.key) == ("gait:1", stored_file(first), said(terminal, "model key")) and signing.is_signed(module)
+    assert (module.reference, module.file, module.key) == ("gait:1", stored_file(first), said(terminal, "model key")) and code_signing.is_signed(
+        module
+    )
     assert Path(said(terminal, "model pull gait:1")).read_bytes() == first and not ran_in(tmp_path)
     assert (tmp_path / "foglearn" / "signing.pem").stat().st_mode & 0o077 == 0
 
@@ -128,11 +130,11 @@ def test_bad_input_is_explained_and_changes_nothing(terminal: Terminal):
 
 
 def test_keys_of_openssh_and_with_a_passphrase_are_read():
-    key = signing.private_key(signing.new_key())
+    key = code_signing.private_key(code_signing.new_key())
     locked = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"secret"))
     for content in (locked, key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption())):
-        assert signing.public_line(signing.private_key(content, lambda: "secret")) == signing.public_line(key)
+        assert code_signing.public_line(code_signing.private_key(content, lambda: "secret")) == code_signing.public_line(key)
     with pytest.raises(ValueError, match="passphrase"):
-        signing.private_key(locked)
+        code_signing.private_key(locked)
     with pytest.raises(ValueError, match="not an Ed25519 key"):
-        signing.private_key(Ed448PrivateKey.generate().private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+        code_signing.private_key(Ed448PrivateKey.generate().private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))

@@ -16,19 +16,19 @@ import torch
 
 import fog_learning
 import foglearn
+from fog_agent.shared.frames import State, WorkerSetup
 from fog_agent.worker import hosting
 from fog_agent.worker.core import WorkerCore
 from fog_agent.worker.effects import Withhold
-from fog_agent.worker.frames import State, WorkerSetup
 from fog_common.bus.base import BrokerConfig
 from fog_common.disclosure import SEE_CHECK, WITHHELD, problem_of
 from fog_common.errors import ConfigError, OpError
 from fog_common.privacy.budget import PrivacyBudget
-from fog_common.wire.messages import DesiredJob, Placement
+from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_learning.core.job_reader import job_from
 from fog_learning.data import DataError
 from fog_learning.data.base import Columns
-from fog_learning.data.tables import opened
+from fog_learning.data.tables.dataset import opened
 from fog_learning.training.backends.learner import LearnerBackend
 from fog_learning.training.backends.torch import TorchBackend
 

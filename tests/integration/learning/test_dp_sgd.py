@@ -12,8 +12,8 @@ from fog_common.errors import ConfigError
 from fog_common.privacy.accountant import ORDERS, Charge, epsilon
 from fog_learning.core.job_reader import job_from
 from fog_learning.privacy.noise import Mechanism
-from fog_learning.training import dp_sgd
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.training.dp import sgd
 
 KEY = "07" * 32
 X, Y = torch.randn(12, 4, generator=torch.Generator().manual_seed(0)), torch.arange(12) % 4
@@ -58,7 +58,7 @@ def test_each_row_is_clipped_also_where_opacus_would_be_wrong(build, batch):
             calls.append(rows)
             return cross_entropy(model(x[rows]), Y[rows], reduction="none")
 
-        return [flat(each) for each in dp_sgd.noisy_gradients(model, losses, 12, Mechanism(0, 1, 2, 1.5, KEY), separable=True)]
+        return [flat(each) for each in sgd.noisy_gradients(model, losses, 12, Mechanism(0, 1, 2, 1.5, KEY), separable=True)]
 
     torch.testing.assert_close(steps(X), [clipped_mean(model, X, Y, 1.5)] * 2)
     assert max(map(len, calls)) == batch
@@ -73,7 +73,7 @@ def test_batches_are_poisson_samples():
         batches.append(len(rows))
         return model(torch.ones(len(rows), 1))[:, 0]
 
-    list(dp_sgd.noisy_gradients(model, losses, 1000, Mechanism(1, 0.1, 300, 1, KEY), separable=True))
+    list(sgd.noisy_gradients(model, losses, 1000, Mechanism(1, 0.1, 300, 1, KEY), separable=True))
     assert np.mean(batches) == pytest.approx(100, abs=2) and np.var(batches) == pytest.approx(90, rel=0.25)
 
 
@@ -173,5 +173,5 @@ def test_batch_norm_is_refused_before_training(unit):
 
 
 def test_a_node_without_opacus_says_what_to_install(tmp_path, monkeypatch):
-    monkeypatch.setattr(dp_sgd, "find_spec", lambda name: None)
+    monkeypatch.setattr(sgd, "find_spec", lambda name: None)
     assert "foglearn[privacy]" in node(tmp_path).preflight()[0]

@@ -11,8 +11,8 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_agent.worker import core
-from fog_common.wire.api.verbs import ReadJob
-from fog_coordinator.placement import planner
+from fog_common.wire.api.requests import ReadJob
+from fog_coordinator.planning import planner
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.torch_weights import as_arrays

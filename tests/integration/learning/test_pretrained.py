@@ -16,9 +16,9 @@ from safetensors.numpy import load_file
 import foglearn
 from fog_common.errors import ConfigError, FogError
 from fog_common.wire.api.models import Provenance
-from fog_common.wire.api.verbs import ReadModel
+from fog_common.wire.api.requests import ReadModel
 from fog_learning.core.job_reader import job_from, load_job
-from fog_learning.data.pixels import fitted
+from fog_learning.data.images.pixels import fitted
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.models.pretrained import network
 from fog_learning.models.pretrained.base_file import base_cache, read_description

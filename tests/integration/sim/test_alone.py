@@ -9,8 +9,8 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.assignments import AGAIN_S
-from fog_agent.policy import Policy
+from fog_agent.daemon.assignments import AGAIN_S
+from fog_agent.shared.policy import Policy
 from fog_common.files.store import stored_file
 from fog_common.wire.api.trust import NodeRecord
 from fog_coordinator.core import Core

@@ -3,15 +3,15 @@
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_coordinator.placement import tree_search
+from fog_coordinator.planning import tree_search
+from fog_lab.campaigns import chaos
+from fog_lab.papers.fog import trees
+from fog_lab.testbed.standins import shares_ops
 from fog_learning.core.job_reader import job_from
 from fog_learning.protocols.rounds import local_steps
-from fog_sim.campaign import chaos
 from fog_sim.costs import shares_backend, torch_backend
-from fog_sim.experiments import fog_trees
 from fog_sim.links import PRESETS
 from fog_sim.shape import Group, places
-from fog_sim.standins import shares_ops
 from fog_sim.world import Simulation
 from support.mobility import TWO_GROUPS, finished, on_a_line
 
@@ -50,9 +50,9 @@ def changes(world):
 
 
 def test_the_search_finds_the_best_tree_of_small_fleets_and_planted_groups():
-    ratios = fog_trees.excesses(12, 5, seed=0)
+    ratios = trees.excesses(12, 5, seed=0)
     assert all(1 - 1e-9 <= ours <= 1.1 for ours, _ in ratios) and any(star > 1.1 for _, star in ratios)
-    assert fog_trees.finds_groups(0, seed=0) == (True, True)
+    assert trees.finds_groups(0, seed=0) == (True, True)
 
 
 def test_links_make_the_clusters_and_both_commands_explain_them(tmp_path):

@@ -12,9 +12,9 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
+from fog_lab.papers.stage import Finished, Stage, star
 from fog_sim.cell import Cell
 from fog_sim.costs import standin_backend
-from fog_sim.experiments.stage import Finished, Stage, star
 from fog_sim.faults import SLOW_RATE_BYTES_S, Fault, Schedule
 from fog_sim.kernel import Kernel
 from fog_sim.lane import Port

@@ -12,8 +12,8 @@ from bench.wiretap import Wiretap
 import foglearn
 from fog_common.errors import ConfigError
 from fog_common.sealing.vocabulary import words_of
-from fog_common.wire.api.verbs import FetchResult
-from fog_coordinator.models.card import card
+from fog_common.wire.api.requests import FetchResult
+from fog_coordinator.registry.model_card import card
 from fog_sim.costs import torch_backend
 from fog_sim.keys import WRAPPING_BYTES, SimKeys
 from support.operated import Operated

@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from fog_common.runtime import delta_replicas, inbound
-from fog_common.runtime.checkpoints import Record
+from fog_common.runtime.checkpoints.record import Record
 from fog_common.runtime.effects import Replica
+from fog_common.runtime.host import inbound
+from fog_common.runtime.replicas import deltas
+from fog_lab.campaigns import chaos
 from fog_learning.compression.messages import CHANGES
-from fog_sim.campaign import chaos
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Kind, Schedule
 from fog_sim.world import Simulation
@@ -65,7 +66,7 @@ def test_a_server_whose_node_is_lost_rebuilds_the_model_from_pages_and_names_its
 
 def test_a_buddy_that_cannot_read_a_difference_gets_the_copy_whole(calm: Played, monkeypatch: pytest.MonkeyPatch):
     def unpacked(replica: Replica, base: Record) -> Record:
-        return delta_replicas.unpacked(replica, replace(base, job_now=0.5) if replica.record.label == 8 else base)
+        return deltas.unpacked(replica, replace(base, job_now=0.5) if replica.record.label == 8 else base)
 
     monkeypatch.setattr(inbound, "unpacked", unpacked)
     played = Played(8)

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from fog_lab.campaigns import chaos
+from fog_lab.campaigns.carried import CarryBook
 from fog_learning.compression.messages import CHANGES
-from fog_sim.campaign import chaos
-from fog_sim.campaign.carried import CarryBook
 from fog_sim.costs import nominal_costs
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation

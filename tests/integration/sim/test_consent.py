@@ -11,11 +11,11 @@ import torch
 from msgspec.structs import replace
 
 from fog_common.wire import topics
-from fog_common.wire.consent import Circle, RowPolicies, RowPolicy
+from fog_common.wire.data.consent import Circle, RowPolicies, RowPolicy
+from fog_lab.campaigns import chaos
 from fog_learning.core.backend import Backend, OpResult
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.sections import JobFile
-from fog_sim.campaign import chaos
 from fog_sim.costs import Costs, torch_backend
 from fog_sim.world import Simulation
 from support.few import few

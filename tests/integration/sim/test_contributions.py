@@ -10,10 +10,10 @@ import pytest
 import foglearn
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import RoundRecord
-from fog_coordinator.state.history import History
+from fog_coordinator.state.jobs.history import History
+from fog_lab.papers.fog import contributions
 from fog_learning.core.job_reader import job_from
 from fog_learning.strategies.shapley import exact_shapley, leave_one_out, sampled_shapley
-from fog_sim.experiments import fog_contributions
 from fog_sim.local import run_local
 from fogctl.show.contributions import contribution_csv, contribution_lines
 
@@ -35,14 +35,14 @@ def test_the_values_are_the_mean_gains_over_all_orders():
 
 
 def test_wrong_labels_lower_a_nodes_value():
-    values = fog_contributions.reported(fog_contributions.SAMPLED, 5, seed=0)
-    assert fog_contributions.rank_correlation(values, range(8, 0, -1)) >= 0.9
+    values = contributions.reported(contributions.SAMPLED, 5, seed=0)
+    assert contributions.rank_correlation(values, range(8, 0, -1)) >= 0.9
 
 
 def test_among_unlike_nodes_shapley_rewards_unchanged_weights_and_leave_one_out_does_not():
     shapley, left_out = (
-        fog_contributions.shares(fog_contributions.reported(way, 2, seed=0, last_node=fog_contributions.UNCHANGED, partition="shards"))
-        for way in (fog_contributions.SAMPLED, fog_contributions.LEFT_OUT)
+        contributions.shares(contributions.reported(way, 2, seed=0, last_node=contributions.UNCHANGED, partition="shards"))
+        for way in (contributions.SAMPLED, contributions.LEFT_OUT)
     )
     assert shapley[-1] > max(fmean(shapley[:-1]), 10)
     assert left_out[-1] == min(left_out) < 0

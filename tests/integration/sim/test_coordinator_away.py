@@ -12,8 +12,8 @@ from typing import Any, Final
 import msgspec
 import pytest
 
-from fog_common.runtime.checkpoints import Record
-from fog_coordinator.state.history import ClosedRound
+from fog_common.runtime.checkpoints.record import Record
+from fog_coordinator.state.jobs.history import ClosedRound
 from fog_sim.costs import standin_backend
 from fog_sim.faults import Fault, Kind, Schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel

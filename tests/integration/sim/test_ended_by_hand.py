@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from fog_coordinator.state.rules import Rules
-from fog_sim.campaign import chaos
+from fog_coordinator.state.timeouts import Rules
+from fog_lab.campaigns import chaos
 from fog_sim.costs import standin_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation

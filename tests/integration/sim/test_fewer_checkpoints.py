@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from fog_common.errors import ConfigError
+from fog_lab.campaigns import chaos
 from fog_learning.core.job_reader import job_from
-from fog_sim.campaign import chaos
 from fog_sim.costs import standin_backend
 from fog_sim.disk import JobDisk
 from fog_sim.faults import Fault, Schedule

@@ -11,8 +11,8 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.wire.inputs import ExampleSet, FlowerStrategy
-from fog_coordinator.lifecycle import flower as lifecycle
+from fog_common.wire.data.inputs import ExampleSet, FlowerStrategy
+from fog_coordinator.preflight import flower as lifecycle
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.flower_app import ServerSide, server_warnings, with_flower_strategy
 from fog_learning.core.job_reader import job_from

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from fog_common.wire.api.verbs import FetchResult
+from fog_common.wire.api.requests import FetchResult
 from fog_common.wire.tensors import layout_of
-from fog_sim.campaign import chaos
+from fog_lab.campaigns import chaos
 from fog_sim.costs import standin_backend, torch_backend
 from fog_sim.world import Simulation
 

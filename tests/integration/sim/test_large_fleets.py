@@ -12,7 +12,7 @@ import pytest
 from bench.wiretap import Wiretap
 
 from fog_common.errors import TimedOut
-from fog_common.wire import messages
+from fog_common.wire.control import messages
 from fog_sim.costs import OpenBackend, standin_backend, torch_backend
 from fog_sim.links import PRESETS, Fleet, LinkModel
 from fog_sim.world import START_S, Simulation

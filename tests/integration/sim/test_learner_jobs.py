@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 import foglearn
 from fog_agent.worker import hosting
-from fog_common.wire.inputs import LearnerCosts
+from fog_common.wire.data.inputs import LearnerCosts
 from fog_learning.core.job_reader import job_from, load_job
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS

@@ -7,7 +7,7 @@ import foglearn
 from fog_agent.worker import hosting
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
-from fog_coordinator.state.job_warnings import MAX_PER_NODE
+from fog_coordinator.state.jobs.job_warnings import MAX_PER_NODE
 from fog_learning.core.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS

@@ -7,8 +7,8 @@ import re
 
 import pytest
 
-from fog_common.wire.api.verbs import ReadLog, ReadNode, StopJob
-from fog_sim.campaign import chaos
+from fog_common.wire.api.requests import ReadLog, ReadNode, StopJob
+from fog_lab.campaigns import chaos
 from fog_sim.costs import standin_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation

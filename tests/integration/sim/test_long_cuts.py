@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 import pytest
 
-from fog_common.runtime.checkpoints import Record
+from fog_common.runtime.checkpoints.record import Record
 from fog_sim.costs import OpenBackend, shares_backend, standin_backend
 from fog_sim.faults import Fault, Kind, Schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel

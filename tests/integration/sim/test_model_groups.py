@@ -9,20 +9,20 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_agent.policy import Policy
+from fog_agent.shared.policy import Policy
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Peer
 from fog_common.wire import tensors
-from fog_common.wire.messages import DesiredJob, Placement
-from fog_common.wire.table_delta import delta, expanded
+from fog_common.wire.control.messages import DesiredJob, Placement
+from fog_common.wire.control.table_delta import delta, expanded
+from fog_lab.campaigns import chaos
+from fog_lab.papers.stage import Stage, star
 from fog_learning.core.job_checks.startable import check_startable
 from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import job_spec
 from fog_learning.models.groups import GROUP, check_fleet
 from fog_learning.training.backends.torch import TorchBackend
-from fog_sim.campaign import chaos
 from fog_sim.costs import torch_backend
-from fog_sim.experiments.stage import Stage, star
 from fog_sim.faults import Fault, Schedule
 from fog_sim.shape import NodePlace
 from fog_sim.world import Simulation

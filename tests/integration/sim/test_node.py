@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.supervisor import MOST_ENDS
-from fog_common.wire.api.verbs import ReadNode
+from fog_agent.daemon.supervisor import MOST_ENDS
+from fog_common.wire.api.requests import ReadNode
+from fog_lab.campaigns import chaos
 from fog_learning.core.registry import METHODS
-from fog_sim.campaign import chaos
 from fog_sim.costs import standin_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.worker import SimWorker

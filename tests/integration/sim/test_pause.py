@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from fog_lab.campaigns import chaos
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import METHODS
-from fog_sim.campaign import chaos
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Kind
 from fog_sim.links import fleet
@@ -48,7 +48,7 @@ def test_another_job_gets_the_nodes_and_the_resumed_one_waits_for_them():
 
 
 def test_budgets_stand_still_and_saves_stay_over_restarts(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("fog_agent.remains.FORGET_S", 50.0)
+    monkeypatch.setattr("fog_agent.daemon.job_cleanup.FORGET_S", 50.0)
     world = paused(budgets={"time_s": 60, "joules": 1e6, "bytes": 10**9})
     before, holders = world.status("a"), world.holders()
     world.strike("kill_coordinator")

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_agent import remains
+from fog_agent.daemon import job_cleanup
 from fog_common.wire.api.trust import NodeRecord
-from fog_common.wire.held import JobEnd
+from fog_common.wire.control.retained_jobs import JobEnd
 from fog_coordinator.core import Core
-from fog_coordinator.state.operators import Operators
+from fog_coordinator.security.operators import Operators
+from fog_lab.campaigns import chaos
 from fog_sim import coordinator
-from fog_sim.campaign import chaos
 from fog_sim.disk import SimDisk
 from fog_sim.faults import Fault, Schedule
 from support.operated import spec
@@ -63,7 +63,7 @@ class Fleet(ServingWorld):
 
 @pytest.mark.parametrize(("journal", "restart", "sealed"), [("lost", False, False), ("lost", True, True), ("older", True, False)])
 def test_a_paused_job_is_taken_over_and_finishes(journal: str, restart: bool, sealed: bool, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(remains, "FORGET_S", 10.0)
+    monkeypatch.setattr(job_cleanup, "FORGET_S", 10.0)
     world = Fleet(sealed)
     world.submit(spec(rounds=ROUNDS))
     world.until(lambda: world.state() == "running")
@@ -149,7 +149,7 @@ def test_what_a_node_has_altered_or_made_up_counts_for_nothing():
 
 
 def test_a_table_under_another_key_is_kept_until_an_operator_ends_its_job(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(remains, "FORGET_S", 5.0)
+    monkeypatch.setattr(job_cleanup, "FORGET_S", 5.0)
     world = Fleet().paused()
     holders = world.holders()
     monkeypatch.setattr(coordinator, "Core", partial(Core, secret="another"))
@@ -190,7 +190,7 @@ def test_a_paused_service_is_taken_over():
 
 @pytest.mark.parametrize("state", ["paused", "running"])
 def test_a_sealed_job_waits_until_its_enrolled_nodes_are_admitted_again(state: str, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(remains, "FORGET_S", 5.0)
+    monkeypatch.setattr(job_cleanup, "FORGET_S", 5.0)
     world = Fleet(sealed=True).paused() if state == "paused" else Fleet(sealed=True).begin(spec(rounds=ROUNDS))
     holders = world.holders()
     monkeypatch.setattr(coordinator, "Core", partial(Core, nodes=dict.fromkeys(("cloud-1", "cloud-2"), NodeRecord("cloud", "cloud", RIGHTS))))
@@ -217,6 +217,6 @@ def test_the_campaign_finds_nothing(sealed: bool):
 
 @pytest.mark.slow
 def test_the_campaign_notices_a_pause_that_is_not_taken_over(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("fog_coordinator.moves.desired.Desk.note_held", lambda *_: None)
+    monkeypatch.setattr("fog_coordinator.fleet.desired_state.Desk.note_held", lambda *_: None)
     monkeypatch.setattr(chaos, "LIMIT_S", 60.0)
     assert any("not taken over" in str(chaos.play(seed, Schedule(), chaos.LOST_PAUSES[0])[0].violations) for seed in range(3))

@@ -7,21 +7,21 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 import foglearn
+from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.errors import ConfigError
-from fog_common.runtime.host_state import HostState
-from fog_common.sealing.primitives import PRIMITIVES
+from fog_common.runtime.host.state import HostState
 from fog_common.sealing.sealer import Sealer
 from fog_common.wire import topics
-from fog_common.wire.api.verbs import FetchResult, ReadNode, StopJob
-from fog_common.wire.privacy import LedgerState
-from fog_coordinator.api.exporter import Exporter
+from fog_common.wire.api.requests import FetchResult, ReadNode, StopJob
+from fog_common.wire.security.privacy import LedgerState
+from fog_coordinator.api.prometheus import Exporter
+from fog_lab.campaigns import chaos
+from fog_lab.campaigns.private import PrivacyBook
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.job_reader import job_from
 from fog_learning.protocols.secure.channel import Abandoned, SecureServerChannel
 from fog_learning.protocols.secure.ops import member
 from fog_learning.protocols.secure.ops.masks import GroupKeys
-from fog_sim.campaign import chaos
-from fog_sim.campaign.private import PrivacyBook
 from fog_sim.costs import nominal_costs
 from fog_sim.faults import Fault, Schedule
 from fog_sim.local import run_local
@@ -200,7 +200,7 @@ def test_a_secure_job_has_the_model_and_the_metrics_of_a_plain_one(sections):
 
 
 def test_any_learner_can_be_masked_but_its_own_loop_cannot_be_private():
-    job, allowed = chaos.UNEVALUATED | {"train": {"rounds": 2}}, ["fog_sim.campaign.traced"]
+    job, allowed = chaos.UNEVALUATED | {"train": {"rounds": 2}}, ["fog_lab.campaigns.traced"]
     run = foglearn.simulate(job | SECURE, allow_models=allowed)
     assert [record.updates for record in run.status.history] == [4, 4] and run.result().privacy.secure_aggregation
     with pytest.raises(ConfigError, match="runs its own training loop"):

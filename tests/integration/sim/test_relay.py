@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Ref
+from fog_lab.campaigns import chaos
 from fog_learning.protocols.tree import member
-from fog_sim.campaign import chaos
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Schedule
 from fog_sim.links import fleet

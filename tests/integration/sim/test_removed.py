@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_coordinator.api.exporter import Exporter
+from fog_coordinator.api.prometheus import Exporter
 from fog_learning.job.sections import JobFile
 from fog_sim.costs import standin_backend
 from support.operated import Operated, spec

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from msgspec.structs import asdict, replace
 
+from fog_lab.campaigns.bad_links import HEALTHY, STAR, SizedBackend
+from fog_lab.campaigns.link_oracles import RepeatOracle
+from fog_lab.testbed.bad_link import BadLink, LinkSchedule
 from fog_learning.core.backend import Backend
 from fog_learning.job.sections import JobFile
-from fog_sim.bad_link import BadLink, LinkSchedule
-from fog_sim.campaign.bad_links import HEALTHY, STAR, SizedBackend
-from fog_sim.campaign.link_oracles import RepeatOracle
 from fog_sim.costs import Costs, nominal_costs
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import LinkModel

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from fog_common.wire.api.verbs import ReadLog, ReadNode, RevokeNode
-from fog_coordinator.state.rules import Rules
-from fog_sim.campaign import chaos
+from fog_common.wire.api.requests import ReadLog, ReadNode, RevokeNode
+from fog_coordinator.state.timeouts import Rules
+from fog_lab.campaigns import chaos
 from fog_sim.costs import standin_backend
 from fog_sim.world import Simulation
 from support.serving import ServingWorld

@@ -12,12 +12,12 @@ from msgspec.structs import replace
 from fog_common.files.store import stored_file
 from fog_common.runtime.effects import Compute
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.inputs import Scale
-from fog_common.wire.messages import Request
-from fog_common.wire.serving import ServedColumn, TensorSpec
-from fog_coordinator.api import verbs
-from fog_coordinator.models.registry import NoExport
-from fog_coordinator.state.operators import Operators
+from fog_common.wire.control.messages import Request
+from fog_common.wire.data.inputs import Scale
+from fog_common.wire.serving.deployment import ServedColumn, TensorSpec
+from fog_coordinator.registry.registry import NoExport
+from fog_coordinator.routing import requests
+from fog_coordinator.security.operators import Operators
 from fog_learning.serving.inference.session import ModelSession
 from fog_sim.faults import Kind
 from fog_sim.worker import SimWorker
@@ -243,7 +243,7 @@ def test_only_owner_and_admins_may_and_a_repeated_request_does_nothing():
     start = Request("once", "rollout.start", {"job": "s", "model": world.add_model(b"standin:broken")})
 
     def code(user: str, request: Request) -> int:
-        verbs.answer(world.core, world.kernel.now, user, "x", request)
+        requests.answer(world.core, world.kernel.now, user, "x", request)
         world.wait(1.5)
         return world.coordinator.replies.pop("x").exit_code
 

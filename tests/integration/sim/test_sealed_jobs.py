@@ -12,9 +12,9 @@ from fog_common.errors import Refused, WireError
 from fog_common.sealing.grants import WRAPPING
 from fog_common.sealing.sealer import HEAD, FrameKey
 from fog_common.wire import topics
-from fog_coordinator.state.callers import Callers
+from fog_coordinator.security.signed_requests import Callers
 from fog_coordinator.state.credentials import Credentials
-from fog_sim.campaign import chaos
+from fog_lab.campaigns import chaos
 from fog_sim.keys import SimKeys
 from foglearn.client import Signer
 from foglearn.inference import InferenceClient

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.policy import Policy
-from fog_agent.supervisor import STEADY_S
+from fog_agent.daemon.supervisor import STEADY_S
+from fog_agent.shared.policy import Policy
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.inputs import Scale
-from fog_common.wire.serving import MeasuredMemory, SessionMemory, TensorSpec
+from fog_common.wire.data.inputs import Scale
+from fog_common.wire.serving.deployment import MeasuredMemory, SessionMemory, TensorSpec
 from fog_learning.methods.serve.entry import EntryTask
 from support.operated import spec
 from support.serving import REQUEST, SIGNATURE, ServingWorld, serving_job

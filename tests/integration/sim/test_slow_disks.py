@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fog_common.runtime.checkpoints import Record
+from fog_common.runtime.checkpoints.record import Record
 from fog_sim.costs import standin_backend
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.world import Simulation

@@ -14,7 +14,7 @@ import fog_learning
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD
 from fog_common.wire.tensors import layout_of
-from fog_coordinator.models.card import card
+from fog_coordinator.registry.model_card import card
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import Costs, model_costs

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from fog_common.wire.api.verbs import OpenInference
-from fog_common.wire.consent import Circle, RowPolicies
+from fog_common.wire.api.requests import OpenInference
+from fog_common.wire.data.consent import Circle, RowPolicies
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal
 from fog_sim.shape import NodePlace
 from support.few import few

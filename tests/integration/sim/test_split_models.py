@@ -9,10 +9,10 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.api.verbs import PlanJob
-from fog_common.wire.inputs import Scale
-from fog_common.wire.serving import ExitCounts, ExitTable
-from fog_coordinator.api.exporter import add_serving
+from fog_common.wire.api.requests import PlanJob
+from fog_common.wire.data.inputs import Scale
+from fog_common.wire.serving.deployment import ExitCounts, ExitTable
+from fog_coordinator.api.prometheus import add_serving
 from fog_learning.core.costs.demands import SERVING_BYTES
 from fog_learning.serving.exits.confidence import confidence
 from fog_learning.serving.export.files import ExportFiles

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from fog_sim.campaign import chaos
+from fog_lab.campaigns import chaos
 from fog_sim.costs import shares_backend, standin_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation

@@ -10,11 +10,12 @@ import pytest
 from fog_common.errors import FogError, TimedOut
 from fog_common.files.sealed import spool_name
 from fog_common.files.store import load_file, partial_name, stored_file
-from fog_common.wire import pieces, topics
-from fog_common.wire.pieces import PieceQuery
-from fog_common.wire.serving import FileState
-from fog_sim.campaign import chaos
-from fog_sim.campaign.oracles import StarBook
+from fog_common.wire import topics
+from fog_common.wire.files import chunks
+from fog_common.wire.files.chunks import PieceQuery
+from fog_common.wire.serving.deployment import FileState
+from fog_lab.campaigns import chaos
+from fog_lab.campaigns.oracles import StarBook
 from fog_sim.costs import nominal_costs
 from fog_sim.faults import Fault, Kind, Schedule
 from fog_sim.links import Fleet, LinkModel
@@ -123,7 +124,7 @@ def test_a_node_reads_only_the_files_of_its_jobs_and_only_while_they_run():
     fleet.world.coordinator.request("file.open", digest=other.digest, session="s1")
 
     def gets(digest: str, session: str = "") -> bool:
-        query = pieces.encode(PieceQuery(fleet.world.kernel.events, digest, 0, 20_000))
+        query = chunks.encode(PieceQuery(fleet.world.kernel.events, digest, 0, 20_000))
         fleet.world.nodes["node-1"].connection.publish(topics.to_coordinator("sim", "node-1", topics.files_kind(session)), query)
         fleet.client.wait(1.0)
         return fleet.bytes_to.pop("node-1", 0) > 0

@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+from fog_lab.campaigns import chaos
 from fog_learning.core.arrays import Arrays
-from fog_sim.campaign import chaos
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation

@@ -7,8 +7,8 @@ from contextlib import closing
 import pytest
 
 from fog_common.errors import ConfigError, OpError
+from fog_lab.campaigns import chaos
 from fog_learning.core.job_reader import job_from
-from fog_sim.campaign import chaos
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.local import run_local

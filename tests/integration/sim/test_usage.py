@@ -9,17 +9,17 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from fog_agent.config import AgentConfig
-from fog_agent.node.probes import profile
+from fog_agent.shared.config import AgentConfig
+from fog_agent.shared.hardware_probes import profile
 from fog_common.energy.hardware import BOARDS, LTE
 from fog_common.energy.model import EnergyConfig
 from fog_common.runtime.effects import HOST, RESULT
 from fog_common.transfer import frames
 from fog_common.wire.api.jobs import ByteParts, JobStatus
-from fog_common.wire.api.verbs import ReadJob
+from fog_common.wire.api.requests import ReadJob
+from fog_lab.campaigns import chaos
 from fog_learning.core.job_reader import job_from
 from fog_sim import worker
-from fog_sim.campaign import chaos
 from fog_sim.costs import standin_backend, torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import PRESETS, NodeModel

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from fog_agent.policy import Policy
+from fog_agent.shared.policy import Policy
 from fog_common.runtime.machine import Peer
-from fog_common.wire.consent import Circle
-from fog_common.wire.serving import Deployment, Release
-from fog_common.wire.split import Hop, NodeSplit, SegmentChain
+from fog_common.wire.data.consent import Circle
+from fog_common.wire.serving.deployment import Deployment, Release
+from fog_common.wire.serving.split import Hop, NodeSplit, SegmentChain
 from support.chain import BLOCKS
 from support.entry import desired
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from fog_agent.effects import ProbeLink, ShowPresence, Speak
-from fog_agent.exchange import AgentExchange
+from fog_agent.daemon.effects import ProbeLink, ShowPresence, Speak
+from fog_agent.daemon.exchange import AgentExchange
 from fog_common.bus.base import Connected, Disconnected, Received
 from fog_common.errors import WireError
-from fog_common.wire import messages, topics
-from fog_common.wire.messages import Control, Goodbye, Heartbeat, Identify, Presence, Probe
+from fog_common.wire import topics
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Control, Goodbye, Heartbeat, Identify, Presence, Probe
 from support.agent_core import fresh, kinds
 
 PRESENCE = topics.PRESENCE.at(fleet="main", node="pi-1")

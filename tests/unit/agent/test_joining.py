@@ -14,19 +14,19 @@ import pytest
 from msgspec.structs import replace
 
 from fog_agent import app
-from fog_agent.config import AgentConfig
-from fog_agent.identity import checker
-from fog_agent.identity import join as joining
-from fog_agent.identity.asking import checked_answer, one_time_broker, unknown_user
-from fog_agent.identity.renewer import Renewed, Renewer, renewable
+from fog_agent.commands import join as joining
+from fog_agent.commands.enrolment import checked_answer, one_time_broker, unknown_user
+from fog_agent.daemon.certificate import checker
+from fog_agent.daemon.certificate.renewer import Renewed, Renewer, renewable
+from fog_agent.shared.config import AgentConfig
 from fog_common.bus.base import BrokerConfig
 from fog_common.errors import Refused, WireError
 from fog_common.identity.authority import Authority
 from fog_common.identity.files import certificate_in
 from fog_common.identity.keyring import Keyring
 from fog_common.identity.keys import new_key, point_of
-from fog_common.program.ports import free_port
-from fog_common.wire.messages import encode
+from fog_common.system.ports import free_port
+from fog_common.wire.control.messages import encode
 from foglearn.fleet.identities import Identities
 from support.enrolling import Office
 from support.identities import FAR

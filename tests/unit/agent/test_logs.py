@@ -8,18 +8,18 @@ from pathlib import Path
 
 import pytest
 
-from fog_agent.config import AgentConfig
-from fog_agent.effects import SendLog, Speak
-from fog_agent.node import logfile
-from fog_agent.node.logfile import LogFile
-from fog_agent.policy import Policy
-from fog_agent.process.workers import Ended, WorkerEvent, Workers
+from fog_agent.daemon.effects import SendLog, Speak
+from fog_agent.daemon.node import logfile
+from fog_agent.daemon.node.logfile import LogFile
+from fog_agent.daemon.process.workers import Ended, WorkerEvent, Workers
+from fog_agent.shared.config import AgentConfig
+from fog_agent.shared.policy import Policy
 from fog_agent.worker.log_lines import LogLines
 from fog_common.errors import WireError
-from fog_common.program.logs import without_stamp
-from fog_common.wire import messages
-from fog_common.wire.logs import PIECE_BYTES, LogCursor, LogPiece, LogQuery
-from fog_common.wire.messages import TaskState, WorkerState
+from fog_common.system.logs import without_stamp
+from fog_common.wire.control import messages
+from fog_common.wire.control.logs import PIECE_BYTES, LogCursor, LogPiece, LogQuery
+from fog_common.wire.control.messages import TaskState, WorkerState
 from support.agent_core import fresh
 
 

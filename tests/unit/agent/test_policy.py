@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from fog_agent.effects import AssignWorker, Effect, StartWorker, StopWorker
-from fog_agent.policy import DayLimits, Policy
-from fog_agent.supervisor import DAY_S, AgentLimits, Supervisor
+from fog_agent.daemon.effects import AssignWorker, Effect, StartWorker, StopWorker
+from fog_agent.daemon.supervisor import DAY_S, AgentLimits, Supervisor
+from fog_agent.shared.policy import DayLimits, Policy
 from fog_common.runtime.machine import Peer
-from fog_common.wire.consent import Circle, RowPolicy
-from fog_common.wire.messages import DesiredJob, Placement
+from fog_common.wire.control.messages import DesiredJob, Placement
+from fog_common.wire.data.consent import Circle, RowPolicy
 from fog_common.wire.planes import Planes
 from support.agent_core import ready
 

@@ -6,9 +6,9 @@ from random import Random
 
 import pytest
 
-from fog_agent.effects import Effect, Say, ShowPresence
-from fog_agent.presence import COALESCE_S, REFRESH_S, Herald
-from fog_common.wire.messages import Presence
+from fog_agent.daemon.effects import Effect, Say, ShowPresence
+from fog_agent.daemon.heartbeat_timing import COALESCE_S, REFRESH_S, Herald
+from fog_common.wire.control.messages import Presence
 
 BEAT_S = 5.0
 

@@ -10,9 +10,9 @@ from typing import NoReturn
 
 import pytest
 
-from fog_agent.config import AgentConfig
-from fog_agent.process.workers import Ended, WorkerEvent, Workers
-from fog_agent.supervisor import CANNOT_START
+from fog_agent.daemon.process.workers import Ended, WorkerEvent, Workers
+from fog_agent.daemon.supervisor import CANNOT_START
+from fog_agent.shared.config import AgentConfig
 
 
 def test_a_worker_without_a_free_file_is_a_failed_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

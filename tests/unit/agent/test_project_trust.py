@@ -11,26 +11,26 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.module_trust import ModuleTrust
-from fog_agent.policy import Policy, with_needed_files
+from fog_agent.shared.frames import WorkerSetup
+from fog_agent.shared.module_trust import ModuleTrust
+from fog_agent.shared.policy import Policy, with_needed_files
 from fog_agent.worker.backends import first_backend
-from fog_agent.worker.frames import WorkerSetup
-from fog_common import signing
 from fog_common.bus.base import BrokerConfig
+from fog_common.crypto import code_signing
 from fog_common.errors import ConfigError, Refused
 from fog_common.files.folder import FileFolder
 from fog_common.files.project import pack, unpack
 from fog_common.files.store import stored_file
 from fog_common.runtime.machine import Peer
-from fog_common.wire.messages import DesiredJob, Placement
-from fog_common.wire.projects import STRATEGY_BARRED, ShippedProject
+from fog_common.wire.control.messages import DesiredJob, Placement
+from fog_common.wire.files.projects import STRATEGY_BARRED, ShippedProject
 from fog_learning.core.job_reader import job_from
 
-ADA, EVE = (signing.private_key(signing.new_key()) for _ in range(2))
-TRUST = ModuleTrust(keys=(signing.public_line(ADA) + " ada",))
+ADA, EVE = (code_signing.private_key(code_signing.new_key()) for _ in range(2))
+TRUST = ModuleTrust(keys=(code_signing.public_line(ADA) + " ada",))
 ARCHIVE = pack({"train.py": b"import parts.steps\n", "parts/steps.py": b""})
 UNSIGNED = ShippedProject(file=stored_file(ARCHIVE), entry="import train:Line")
-SIGNED = signing.signed(UNSIGNED, ADA)
+SIGNED = code_signing.signed(UNSIGNED, ADA)
 BASE = stored_file(b"base")
 
 
@@ -69,8 +69,8 @@ def test_each_worker_gets_the_trusted_files_and_no_others(tmp_path: Path):
     ("job", "why"),
     [
         (desired(UNSIGNED), f"is unsigned; submit it signed, or add {UNSIGNED.digest}"),
-        (desired(signing.signed(UNSIGNED, EVE)), "a key that this node does not trust; add ssh-ed25519"),
-        (desired(replace(signing.signed(UNSIGNED, EVE), key=SIGNED.key)), "does not match its signature"),
+        (desired(code_signing.signed(UNSIGNED, EVE)), "a key that this node does not trust; add ssh-ed25519"),
+        (desired(replace(code_signing.signed(UNSIGNED, EVE), key=SIGNED.key)), "does not match its signature"),
         (desired(replace(SIGNED, file=stored_file(b"other"))), "does not match its signature"),
         (desired(replace(SIGNED, entry="import train:Other"), **{"import": "train:Other"}), "does not match its signature"),
         (desired(SIGNED, **{"import": "train:Other"}), "another entry point"),
@@ -136,7 +136,7 @@ def test_only_the_root_trusts_and_fetches_a_strategy():
         (STRATEGY, {"roles": ["nobody"]}, "is unsigned"),
         (SIGNED, {}, "another entry point"),
         (replace(SIGNED, entry=STRATEGY.entry), {}, "does not match its signature"),
-        (signing.signed(STRATEGY, ADA), {"import": "train:Other"}, "another entry point"),
+        (code_signing.signed(STRATEGY, ADA), {"import": "train:Other"}, "another entry point"),
     ],
     ids=["roles", "a Learner's project", "a Learner's signature", "section"],
 )

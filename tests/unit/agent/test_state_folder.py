@@ -9,16 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from fog_agent.config import AgentConfig
-from fog_agent.identity import renewer
-from fog_agent.identity.renewer import renewable, renewed
-from fog_agent.node.state import StateDir
-from fog_agent.process.workers import Workers
+from fog_agent.daemon.certificate import renewer
+from fog_agent.daemon.certificate.renewer import renewable, renewed
+from fog_agent.daemon.node.state import StateDir
+from fog_agent.daemon.process.workers import Workers
+from fog_agent.shared.config import AgentConfig
 from fog_common.errors import Refused
 from fog_common.identity.files import certificate_in
 from fog_common.identity.keyring import Keyring
 from fog_common.identity.keys import certificate_text
-from fog_common.program.credentials import write_whole
+from fog_common.system.credentials import write_whole
 from foglearn.fleet.identities import Identities
 from support.identities import FAR
 

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from fog_agent.core import AgentCore
-from fog_agent.effects import MeasureData, Say, Speak
-from fog_agent.policy import Policy
-from fog_common.wire.data_stats import StatsAnswer, StatsAsk, StatsQuery
+from fog_agent.daemon.core import AgentCore
+from fog_agent.daemon.effects import MeasureData, Say, Speak
+from fog_agent.shared.policy import Policy
+from fog_common.wire.data.data_stats import StatsAnswer, StatsAsk, StatsQuery
 from support.agent_core import COORDINATOR, fresh
 
 FIRST, SECOND = (StatsQuery("ada", StatsAsk(ticket, "machines")) for ticket in ("t1", "t2"))

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from fog_agent.effects import AssignWorker, Effect, Exit, Forget, KillWorker, SaveIncarnation, Say, StartWorker, StopWorker
-from fog_agent.remains import FORGET_S
-from fog_agent.supervisor import BACKOFF_MAX_S, CANNOT_START, MOST_ENDS, AgentLimits, Supervisor
-from fog_common.wire.messages import DesiredJob, WorkerState
+from fog_agent.daemon.effects import AssignWorker, Effect, Exit, Forget, KillWorker, SaveIncarnation, Say, StartWorker, StopWorker
+from fog_agent.daemon.job_cleanup import FORGET_S
+from fog_agent.daemon.supervisor import BACKOFF_MAX_S, CANNOT_START, MOST_ENDS, AgentLimits, Supervisor
+from fog_common.wire.control.messages import DesiredJob, WorkerState
 from support.agent_core import ready, wanted
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from fog_agent.node.traffic_file import MAX_UNSAVED_BYTES, MIN_PAUSE_S, NAME, TrafficFile
-from fog_agent.traffic import Date, MonthLimits, Traffic, TrafficCount
+from fog_agent.daemon.node.traffic_file import MAX_UNSAVED_BYTES, MIN_PAUSE_S, NAME, TrafficFile
+from fog_agent.shared.traffic_budget import Date, MonthLimits, Traffic, TrafficCount
 
 DAY = Date(2027, 1, 31)
 

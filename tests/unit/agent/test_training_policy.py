@@ -2,10 +2,10 @@
 
 import pytest
 
-from fog_agent.training_policy import Governor, TrainingPolicy
+from fog_agent.shared.training_policy import Governor, TrainingPolicy
 from fog_common import config
 from fog_common.telemetry.requests import observe
-from fog_common.wire.messages import WorkerState
+from fog_common.wire.control.messages import WorkerState
 
 
 @pytest.mark.parametrize(

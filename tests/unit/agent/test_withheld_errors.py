@@ -10,15 +10,15 @@ from typing import Any
 
 import pytest
 
-from fog_agent.config import AgentConfig
-from fog_agent.effects import SendLog, Speak
-from fog_agent.node import withheld_errors
-from fog_agent.node.logfile import LogFile
-from fog_agent.policy import Policy
-from fog_agent.process.workers import Ended, WorkerEvent, Workers
+from fog_agent.daemon.effects import SendLog, Speak
+from fog_agent.daemon.node.logfile import LogFile
+from fog_agent.daemon.process.workers import Ended, WorkerEvent, Workers
+from fog_agent.shared import withheld_errors
+from fog_agent.shared.config import AgentConfig
+from fog_agent.shared.policy import Policy
 from fog_common.privacy.budget import PrivacyBudget
-from fog_common.wire.logs import PRIVATE_LOG, LogPiece, LogQuery
-from fog_common.wire.messages import DesiredJob, Placement
+from fog_common.wire.control.logs import PRIVATE_LOG, LogPiece, LogQuery
+from fog_common.wire.control.messages import DesiredJob, Placement
 from support.agent_core import fresh
 
 BUDGETS = {"ward": PrivacyBudget(8)}

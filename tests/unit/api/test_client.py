@@ -8,11 +8,12 @@ import pytest
 
 from fog_common.bus.base import BusEvent, Connected, Disconnected, OnEvent, Received
 from fog_common.errors import ConfigError, JobFailed, Refused, TimedOut, Unreachable, WireError
-from fog_common.wire import messages, topics
+from fog_common.wire import topics
 from fog_common.wire.api.fleet import Pong
 from fog_common.wire.api.jobs import JobNow
-from fog_common.wire.api.verbs import Ping
-from fog_common.wire.messages import Reply, Request
+from fog_common.wire.api.requests import Ping
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Reply, Request
 from foglearn.client import Client
 from foglearn.settings import Settings
 

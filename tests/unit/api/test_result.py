@@ -12,9 +12,10 @@ from fog_common.bus.base import Connected, OnEvent, Received
 from fog_common.errors import ConfigError, TimedOut
 from fog_common.files.sending import PieceSender
 from fog_common.files.store import MemoryFiles
-from fog_common.wire import messages, tensors, topics
+from fog_common.wire import tensors, topics
 from fog_common.wire.api.jobs import JobResult, ModelCard
-from fog_common.wire.messages import Reply, Request
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Reply, Request
 from foglearn import result
 from foglearn.client import Client
 from foglearn.settings import Settings

@@ -16,13 +16,14 @@ from fog_common.files.sealed import PieceSeal
 from fog_common.files.store import stored_file
 from fog_common.identity.calls import StampedReply, sealed_reply
 from fog_common.identity.keyring import Keyring
-from fog_common.wire import messages, topics
-from fog_common.wire.api.verbs import DrainNode, ListNodes, OpenFile, Ping, PutFile
-from fog_common.wire.messages import Announce, Profile, Reply, Request
-from fog_common.wire.proofs import CoordinatorStamp
+from fog_common.wire import topics
+from fog_common.wire.api.requests import DrainNode, ListNodes, OpenFile, Ping, PutFile
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Announce, Profile, Reply, Request
+from fog_common.wire.security.signatures import CoordinatorStamp
 from fog_coordinator.core import Core
-from fog_coordinator.exchange import Exchange
-from fog_coordinator.state.callers import FRESH_S, KEPT_S
+from fog_coordinator.routing.exchange import Exchange
+from fog_coordinator.security.signed_requests import FRESH_S, KEPT_S
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Answer
 from foglearn import files

@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 
 from fog_common.bus.base import BusEvent, Connected, Disconnected, Received
-from fog_common.wire import messages, topics
+from fog_common.wire import topics
 from fog_common.wire.api.jobs import JobLog
-from fog_common.wire.api.verbs import ReadLog
-from fog_common.wire.messages import Reply, Request
+from fog_common.wire.api.requests import ReadLog
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Reply, Request
 from foglearn.client import Client
 from foglearn.following import POLL_S, insist
 from foglearn.settings import Settings

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 import foglearn
-from fog_agent.identity.join import _present_text
+from fog_agent.commands.join import _present_text
 from fog_common.errors import ConfigError
-from fog_common.program.credentials import credential
-from fog_common.program.sizes import read_at_most
+from fog_common.system.bounded_reads import read_at_most
+from fog_common.system.credentials import credential
 from fog_learning.training.backends.base_weights import load_weights
 from fogctl.app import run
 from foglearn.files import upload

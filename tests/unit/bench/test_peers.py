@@ -27,7 +27,7 @@ from bench.peers.systems.foglearn import job_file
 from bench.peers.table import table, with_table
 from bench.peers.trial import Trial
 
-from fog_common.program.ports import HOST
+from fog_common.system.ports import HOST
 from fog_learning.job.sections import JobFile
 from fog_learning.models.build import build
 from fog_learning.models.zoo import MlpParameters, mlp

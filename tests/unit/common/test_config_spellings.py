@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from fog_agent.config import AgentConfig
+from fog_agent.shared.config import AgentConfig
 from fog_common import config
 from fog_common.errors import ConfigError
 from fog_learning.core.job_reader import load_job

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fog_common.editing import keys_in, replaced
+from fog_common.config.editing import keys_in, replaced
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fog_common.facts import INSIDE, Link, Links, NodeFacts, NodeLink
-from fog_common.wire.messages import Announce, Profile, decode, encode
+from fog_common.wire.control.messages import Announce, Profile, decode, encode
+from fog_common.wire.facts import INSIDE, Link, Links, NodeFacts, NodeLink
 
 USUAL = NodeLink(rtt_s=0.002, bandwidth_bytes_s=1e7)
 DIRECT = Link(0.0005, 5e7)

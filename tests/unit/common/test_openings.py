@@ -11,10 +11,10 @@ import msgspec.inspect as kinds
 import pytest
 
 from fog_agent import app as agent_app
-from fog_agent import check as agent_check
-from fog_agent import config as agent
-from fog_agent.core import AgentCore
-from fog_agent.daemon import Daemon
+from fog_agent.commands import check as agent_check
+from fog_agent.daemon.core import AgentCore
+from fog_agent.daemon.service import Daemon
+from fog_agent.shared import config as agent
 from fog_coordinator.shell import app as coordinator_app
 from fog_coordinator.shell import config as coordinator
 from fog_coordinator.shell import process

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from fog_common import config
+from fog_common.bus.address import address
 from fog_common.errors import ConfigError
-from fog_common.program.broker import address
-from fog_common.program.redaction import redacted
+from fog_common.system.redaction import redacted
 from fog_common.urls import without_password
 from fog_coordinator.shell.config import CoordinatorConfig
 from fog_coordinator.shell.journal import Journal

@@ -15,13 +15,27 @@ from fog_common.runtime.effects import RESULT, Result
 from fog_common.runtime.machine import Blob, RoundRecord
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.transfer.endpoint import Acked, Address, BlobMeta, Content, Endpoint, LetterRefused, PublishFrame
-from fog_common.wire import messages, pieces, topics
-from fog_common.wire.api.verbs import ReadJob
-from fog_common.wire.messages import Announce, Control, Desired, DesiredJob, Goodbye, Heartbeat, MessagePart, Presence, Profile, Reply, Request
-from fog_common.wire.parts import MAX_MESSAGE_BYTES, ControlCodec
+from fog_common.wire import topics
+from fog_common.wire.api.requests import ReadJob
+from fog_common.wire.control import messages
+from fog_common.wire.control.fragments import MAX_MESSAGE_BYTES, ControlCodec
+from fog_common.wire.control.messages import (
+    Announce,
+    Control,
+    Desired,
+    DesiredJob,
+    Goodbye,
+    Heartbeat,
+    MessagePart,
+    Presence,
+    Profile,
+    Reply,
+    Request,
+)
+from fog_common.wire.files import chunks
 from fog_coordinator.core import Core
-from fog_coordinator.exchange import BYTES_AT_ONCE, BYTES_PER_S, Accept, Exchange, Store, Turned, Unsent
 from fog_coordinator.files.uploads import FilePeer
+from fog_coordinator.routing.exchange import BYTES_AT_ONCE, BYTES_PER_S, Accept, Exchange, Store, Turned, Unsent
 from fog_coordinator.state.effects import Answer, JournalRecord, Tell
 from support.stand_ins import StandIn, World
 
@@ -269,7 +283,7 @@ def test_a_download_is_in_frames_that_the_brokers_pass_on(running: World):
     exchange = Exchange("main", sender.exchange._core, 1, lambda topic, payload: frames.append((topic, payload)))
     exchange.on_bus(0.0, heard("pi-1", Announce("pi-1", "n", Profile("edge", "home", payload_bytes=4096))))
     exchange._core.files.open(FilePeer("ada", "s1"), exchange._core.files.store.put(CONTENT).digest, None)
-    exchange.on_bus(0.0, Received(topics.to_coordinator("main", "ada", "files~s1"), pieces.encode(pieces.PieceQuery(1, DIGEST, 0, 1 << 20))))
+    exchange.on_bus(0.0, Received(topics.to_coordinator("main", "ada", "files~s1"), chunks.encode(chunks.PieceQuery(1, DIGEST, 0, 1 << 20))))
     assert frames and max(len(payload) for _, payload in frames) <= 4096 < len(CONTENT)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fog_common.runtime.machine import RoundRecord
 from fog_coordinator.state.effects import Row
-from fog_coordinator.state.history import History
+from fog_coordinator.state.jobs.history import History
 from support.running_jobs import trained
 
 

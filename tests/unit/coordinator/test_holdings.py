@@ -16,14 +16,15 @@ from fog_common.files.fetch import FileFetch
 from fog_common.files.sending import IDLE_S, ROOM_BYTES, SHARE_BYTES
 from fog_common.files.store import SPARE_BYTES, MemoryFiles, partial_name, stored_file
 from fog_common.transfer import frames
-from fog_common.wire import pieces, topics
-from fog_common.wire.messages import Announce, Profile, Reply, Request
-from fog_common.wire.pieces import MOST_PIECE_BYTES, PieceQuery
-from fog_coordinator.api import verbs
+from fog_common.wire import topics
+from fog_common.wire.control.messages import Announce, Profile, Reply, Request
+from fog_common.wire.files import chunks
+from fog_common.wire.files.chunks import MOST_PIECE_BYTES, PieceQuery
 from fog_coordinator.core import Core
-from fog_coordinator.exchange import Exchange
 from fog_coordinator.files.holdings import COPIES, COPY_EVERY_S, ORPHAN_S, UNCLAIMED_S, FileGrant, Holdings
 from fog_coordinator.files.uploads import MOST_AT_ONCE, MOST_FILE_BYTES, SESSION_S, FilePeer
+from fog_coordinator.routing import requests
+from fog_coordinator.routing.exchange import Exchange
 from fog_coordinator.state.effects import Answer, EffectQueue, EraseFiles
 
 CONTENT = random.Random(1).randbytes(5_000_000)
@@ -49,7 +50,7 @@ def fetched(holdings: Holdings, now: float = 0.0, payload_bytes: int = 0) -> Fil
 
 
 def asked(core: Core, user: str, verb: str, now: float = 0.0, **arguments: Any) -> Reply:
-    verbs.answer(core, now, user, "s", Request("r", verb, {"digest": FILE.digest, "session": "s", **arguments}))
+    requests.answer(core, now, user, "s", Request("r", verb, {"digest": FILE.digest, "session": "s", **arguments}))
     return next(effect.reply for effect in core.take() if isinstance(effect, Answer))
 
 
@@ -79,7 +80,7 @@ def test_a_thousand_silent_receivers_take_bounded_memory_and_keep_nobody_out(hol
     tracemalloc.start()
     try:
         for number in range(1000):
-            assert holdings.on_frame(0.0, FilePeer(f"n{number}"), pieces.encode(PieceQuery(1, FILE.digest, 0, MOST_PIECE_BYTES)), 0)
+            assert holdings.on_frame(0.0, FilePeer(f"n{number}"), chunks.encode(PieceQuery(1, FILE.digest, 0, MOST_PIECE_BYTES)), 0)
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
@@ -94,7 +95,7 @@ def test_pieces_are_freed_without_the_collector(holdings: Holdings):
     tracemalloc.start()
     try:
         for ticket in range(3):
-            holdings.on_frame(0.0, FilePeer("pi-1"), pieces.encode(PieceQuery(ticket, FILE.digest, 0, MOST_PIECE_BYTES)), 0)
+            holdings.on_frame(0.0, FilePeer("pi-1"), chunks.encode(PieceQuery(ticket, FILE.digest, 0, MOST_PIECE_BYTES)), 0)
         assert fetched(holdings).done
         assert tracemalloc.get_traced_memory()[0] < 500_000
     finally:
@@ -113,7 +114,7 @@ def test_a_node_is_not_sent_a_file_again_and_again(holdings: Holdings):
 
 
 def test_false_reports_of_losses_end_the_piece(holdings: Holdings):
-    query, peer = pieces.encode(PieceQuery(1, FILE.digest, 0, 100_000)), FilePeer("pi-1")
+    query, peer = chunks.encode(PieceQuery(1, FILE.digest, 0, 100_000)), FilePeer("pi-1")
     offer, sent = frames.decode(holdings.on_frame(0.0, peer, query, 0)[0], 1000), 0
     lost = (frames.LetterState("", offer.seq, frames.LOST),), (frames.BlobState(offer.parts[0].number, frames.UNKNOWN),)
     for number in range(1, 100):
@@ -122,8 +123,8 @@ def test_false_reports_of_losses_end_the_piece(holdings: Holdings):
 
 
 def test_mutated_payloads_raise_nothing_but_wire_errors_and_write_nothing(holdings: Holdings):
-    query, rng, published = pieces.encode(PieceQuery(1, FILE.digest, 0, 20_000)), random.Random(1), []
-    sound = [query, pieces.encode(pieces.NoPiece(1, "missing")), *holdings.on_frame(0.0, FilePeer("pi-1"), query, 0)]
+    query, rng, published = chunks.encode(PieceQuery(1, FILE.digest, 0, 20_000)), random.Random(1), []
+    sound = [query, chunks.encode(chunks.NoPiece(1, "missing")), *holdings.on_frame(0.0, FilePeer("pi-1"), query, 0)]
     core = Core("c1", files=holdings.store)
     exchange = Exchange("main", core, 1, lambda topic, payload: published.append(topic))
     asked(core, "ada", "file.open")

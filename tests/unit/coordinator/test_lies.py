@@ -11,17 +11,17 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import RoundRecord
-from fog_common.wire.api.verbs import Ping
-from fog_common.wire.findings import ClassSet
-from fog_common.wire.messages import Announce, Heartbeat, Profile, ReplicaState, TaskState, WorkerState
+from fog_common.wire.api.requests import Ping
+from fog_common.wire.control.messages import Announce, Heartbeat, Profile, ReplicaState, TaskState, WorkerState
+from fog_common.wire.control.preflight_findings import ClassSet
 from fog_common.wire.planes import Planes
 from fog_common.wire.types import LARGEST
 from fog_coordinator.core import Core
-from fog_coordinator.lifecycle import adoption
-from fog_coordinator.state.counts import MAX_SUMS, Tally, decode_tally
+from fog_coordinator.restart import adoption
+from fog_coordinator.restart.quarantine import READERS, readable
+from fog_coordinator.state.counters import MAX_SUMS, Tally, decode_tally
 from fog_coordinator.state.effects import JournalRecord
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.quarantine import READERS, readable
+from fog_coordinator.state.jobs.job import Job
 from support.few import few
 from support.liars import Liar, mutated
 from support.running_jobs import fleet, running, trained

@@ -7,9 +7,9 @@ import random
 import pytest
 
 from fog_common.wire.api.states import ENDED
-from fog_common.wire.messages import Presence
+from fog_common.wire.control.messages import Presence
 from fog_coordinator.core import Core
-from fog_coordinator.state.rules import Rules
+from fog_coordinator.state.timeouts import Rules
 from support.few import few
 from support.stand_ins import StandIn, World
 

@@ -17,9 +17,9 @@ from fog_common.files.piece import OutgoingPiece
 from fog_common.files.sealed import PieceOpener, PieceSeal, PieceTerms, open_spool, spool, spool_name
 from fog_common.files.store import SPARE_BYTES, MemoryFiles, load_file, partial_name, stored_file
 from fog_common.identity.authority import Authority
-from fog_common.wire import pieces
-from fog_common.wire.pieces import PieceQuery
-from fog_common.wire.proofs import SealedParcel
+from fog_common.wire.files import chunks
+from fog_common.wire.files.chunks import PieceQuery
+from fog_common.wire.security.signatures import SealedParcel
 from fog_coordinator.files.holdings import FileGrant, Holdings
 from fog_coordinator.files.uploads import FilePeer
 from fog_coordinator.state.credentials import Credentials
@@ -112,7 +112,7 @@ def test_a_forged_piece_is_never_written_and_the_next_try_goes_on_before_it(forg
     honest, disk = coordinator(), MemoryFiles()
 
     def broker(payload: bytes) -> list[bytes]:
-        query = pieces.decode(payload)
+        query = chunks.decode(payload)
         if isinstance(query, PieceQuery) and query.offset == FIRST:
             return OutgoingPiece(0.0, query, FORGERIES[forgery], 1, 0, forgery != "plain").take()
         return honest(payload)

@@ -1,4 +1,4 @@
-"""The table of who may say what (fog_common.wire.speakers) against the messages that there are, the document, and what receivers do."""
+"""The table of who may say what (fog_common.runtime.message_permissions) against the messages that there are, the document, and what receivers do."""
 
 from __future__ import annotations
 
@@ -6,17 +6,19 @@ import runpy
 
 import pytest
 
-from fog_agent.exchange import AgentExchange
+from fog_agent.daemon.exchange import AgentExchange
 from fog_common.bus.base import Received
 from fog_common.errors import WireError
 from fog_common.ids import COORDINATOR
-from fog_common.wire import messages, speakers, topics
-from fog_common.wire.data_stats import StatsAnswer, StatsAsk, StatsQuery
-from fog_common.wire.enrolment import EnrolAnswer, EnrolRequest, Renewal
-from fog_common.wire.logs import LogPiece, LogQuery
-from fog_common.wire.messages import Announce, Control, Desired, Goodbye, Heartbeat, Identify, Presence, Probe, Profile, Reply, Request
+from fog_common.runtime import message_permissions
+from fog_common.wire import topics
+from fog_common.wire.control import messages
+from fog_common.wire.control.logs import LogPiece, LogQuery
+from fog_common.wire.control.messages import Announce, Control, Desired, Goodbye, Heartbeat, Identify, Presence, Probe, Profile, Reply, Request
+from fog_common.wire.data.data_stats import StatsAnswer, StatsAsk, StatsQuery
+from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest, Renewal
 from fog_coordinator.core import Core
-from fog_coordinator.exchange import Exchange
+from fog_coordinator.routing.exchange import Exchange
 from support.agent_core import fresh
 from support.paths import ROOT
 
@@ -41,7 +43,7 @@ SAID: dict[type[Control], Control] = {
         Renewal(b""),
     )
 }
-RULES = {rule.message: rule for rule in speakers.RULES}
+RULES = {rule.message: rule for rule in message_permissions.RULES}
 
 
 def topic(speaker: str, message: Control) -> str:
@@ -54,15 +56,15 @@ def topic(speaker: str, message: Control) -> str:
 
 
 def test_every_message_has_one_row():
-    assert sorted(RULES, key=repr) == sorted(speakers.kinds(), key=repr)
-    assert len(speakers.RULES) == len(RULES)
+    assert sorted(RULES, key=repr) == sorted(message_permissions.kinds(), key=repr)
+    assert len(message_permissions.RULES) == len(RULES)
 
 
 def test_the_documented_command_prints_a_row_for_every_message(capsys: pytest.CaptureFixture[str]):
-    assert f"`python -m {speakers.__name__}`" in (ROOT / "docs/design/security.md").read_text(encoding="utf-8")
-    runpy.run_path(speakers.__file__, run_name="__main__")
+    assert f"`python -m {message_permissions.__name__}`" in (ROOT / "docs/design/security.md").read_text(encoding="utf-8")
+    runpy.run_path(message_permissions.__file__, run_name="__main__")
     rows = capsys.readouterr().out.splitlines()[2:]
-    assert sorted(row.split("`")[1] for row in rows) == sorted(kind.__name__ for kind in speakers.kinds())
+    assert sorted(row.split("`")[1] for row in rows) == sorted(kind.__name__ for kind in message_permissions.kinds())
 
 
 @pytest.mark.parametrize("speaker", ["pi-1", "pi-2", "operator"])

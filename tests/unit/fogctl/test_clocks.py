@@ -11,7 +11,7 @@ import pytest
 
 from fog_common.errors import Refused
 from fog_common.wire.api.fleet import Pong
-from fog_common.wire.api.verbs import EnrolNodes
+from fog_common.wire.api.requests import EnrolNodes
 from fog_common.wire.clocks import DAY_S, utc
 from fogctl.clocks import compared
 from fogctl.verbs import doctor

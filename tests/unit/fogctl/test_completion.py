@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from fog_agent.app import main as agent
-from fog_common.program.version import VERSION
+from fog_common.compat.version import VERSION
 from fog_coordinator.shell.app import main as coordinator
 from fogctl.app import main as fogctl
 from support.cli import completed, run

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fog_common.wire.api.shown import TAKEN
+from fog_common.wire.api.json_form import TAKEN
 from fogctl.show.plot import columns
 from fogctl.verbs.demo import summary
 from support.statuses import FIGURES, status_of

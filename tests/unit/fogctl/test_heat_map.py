@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fog_common.program.heat_map import grouped
+from fog_common.cli.heat_map import grouped
 from fog_common.wire.api.slots import PairsShown
-from fog_common.wire.pairs import packed_pairs, pair_matrix
+from fog_common.wire.control.pair_matrix import packed_pairs, pair_matrix
 from fogctl.show import heat_map
 from fogctl.show.plot import picture
 from support.statuses import status_of

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fog_common.wire.inputs import Inputs
+from fog_common.wire.data.inputs import Inputs
 from support.cli import run
 from support.paths import ROOT
 from support.predicting import asked, refused, result

@@ -10,7 +10,7 @@ import torch
 
 import fog_learning
 from fog_common.wire.api.jobs import SourceInputs
-from fog_common.wire.inputs import Inputs
+from fog_common.wire.data.inputs import Inputs
 from support.cli import data_of, error_of, run
 from support.source_results import written
 

@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fog_common.wire.inputs import InputColumn, Inputs
+from fog_common.wire.data.inputs import InputColumn, Inputs
 from fog_learning.data import Columns, DataError
-from fog_learning.data.prediction_inputs import load_asked
+from fog_learning.data.requests.prediction_inputs import load_asked
 from support.cli import run
 from support.predicting import asked, refused, result
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from fog_common.wire.inputs import InputColumn
+from fog_common.wire.data.inputs import InputColumn
 from fog_learning.data import Columns
-from fogctl.raw_rows import served_form, served_rows
+from fogctl.prediction.raw_rows import served_form, served_rows
 
 REGIONS = served_form(("region",), (2,), [InputColumn("region", "word", ("EU", "NA"))])
 

@@ -13,12 +13,15 @@ import pytest
 from fog_common.energy.sensors import SENSORS
 from fog_common.runtime.machine import Peer
 from fog_common.telemetry.metrics import METRICS
-from fog_common.wire import messages, topics
-from fog_common.wire.api.verbs import QUESTIONS, Question
+from fog_common.wire import topics
+from fog_common.wire.api.requests import QUESTIONS, Question
+from fog_common.wire.control import messages
 from fog_learning import data
 from fog_learning.core.op import function_of
 from fog_learning.core.registry import METHODS, resolve_method
-from fog_learning.data import idx, images, npz, tables
+from fog_learning.data.array_files import idx, npz
+from fog_learning.data.images import folders as images
+from fog_learning.data.tables import dataset
 from fog_learning.job.objectives import OBJECTIVES
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.star.trainer import Trainer, TrainerOps
@@ -80,7 +83,7 @@ def test_a_metric_is_a_row_that_a_dashboard_reads():
 
 
 def test_a_data_format_is_a_reader_and_its_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    shipped = {value for module in (idx, images, npz, tables) for name, value in vars(module).items() if name.startswith("load_")}
+    shipped = {value for module in (idx, images, npz, dataset) for name, value in vars(module).items() if name.startswith("load_")}
     assert shipped == set(data._READERS)
 
     def load_text(name: str, path: Path, columns: data.Columns) -> data.Dataset | None:

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from fog_learning.training import launch
+from fog_learning.training.process import launch
 from support.source import product
 
 TRAINING = "fog_learning.training"

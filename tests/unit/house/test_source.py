@@ -18,7 +18,7 @@ from support.source import ROOT, circles, deployment, imported, imports, product
 
 KNOWN: Final[tuple[tuple[str, ...], ...]] = ()
 """Circles that are still to go. The list only shrinks."""
-OF_ONE_METHOD: Final = ("fog_sim.experiments", "fog_sim.campaign", "fogctl.team")
+OF_ONE_METHOD: Final = ("fog_lab.papers", "fog_lab.campaigns", "fogctl.team")
 """The experiments of a paper, the oracles of the fault campaign and the replay of a team are each about one method."""
 
 
@@ -114,7 +114,7 @@ def test_the_contract_names_whole_packages_and_follows_imports() -> None:
         "fog_learning.protocols.tree",
         "fog_learning.methods",
     }
-    assert whole | {"fog_agent.core", "fog_agent.worker.core"} <= set(PURE["source_modules"])
+    assert whole | {"fog_agent.daemon.core", "fog_agent.worker.core"} <= set(PURE["source_modules"])
     assert not PURE.get("allow_indirect_imports")
     assert PURE["ignore_imports"] == ["fog_learning.**.ops -> **", "fog_learning.**.ops.* -> **"]
     assert not [name for name in deciding() if is_ops(name)], "a machine names an op, and never imports it"
@@ -123,7 +123,12 @@ def test_the_contract_names_whole_packages_and_follows_imports() -> None:
 
 def test_deciding_code_draws_with_a_seed_and_performs_nothing() -> None:
     names = deciding()
-    assert {"fog_agent.supervisor", "fog_agent.presence", "fog_agent.supervised", "fog_agent.worker.hosting"} <= names
+    assert {
+        "fog_agent.daemon.supervisor",
+        "fog_agent.daemon.heartbeat_timing",
+        "fog_agent.daemon.supervised_job",
+        "fog_agent.worker.hosting",
+    } <= names
     modules = [product()[name] for name in sorted(names)]
     found = {module.path: calls for module in modules if (calls := [what for _, what in impure(module.tree)])}
     assert found == READS, "draw with a seed; leave files and output to a shell"
@@ -155,26 +160,26 @@ ALLOWED = {
     "fogctl/fogctl/verbs/paper.py": {"time.strftime", "time.gmtime"},  # the date on a report
     "fogctl/fogctl/show/output.py": {"time.strftime", "time.localtime"},  # formats a time of the coordinator
     "fogctl/fogctl/loggers/base.py": {"datetime"},  # the same, in the name of a run
-    "learning/fog_learning/training/flower.py": {"time.time"},  # Flower stamps a message, and the reply to it, in one process
+    "learning/fog_learning/training/flower/client.py": {"time.time"},  # Flower stamps a message, and the reply to it, in one process
     "sim/fog_sim/runs/store.py": {"time.time"},  # the age of files that were left behind
     "common/fog_common/bus/tls.py": {"time.time", "time.strftime"},  # whether the clock is set; the date in an error
     "coordinator/fog_coordinator/shell/lease.py": {"datetime"},  # a duration
     "coordinator/fog_coordinator/shell/object_store.py": {"datetime"},  # the same
     "common/fog_common/identity/authority.py": {"datetime"},  # the dates in certificates, which are given
     "common/fog_common/identity/findings.py": {"time.time", "time.gmtime", "time.strftime"},  # the end of a certificate, in a check
-    "agent/fog_agent/identity/asking.py": {"time.time"},  # the words for a line that the broker refuses
-    "agent/fog_agent/identity/join.py": {"time.time"},  # whether the new certificate has expired
-    "agent/fog_agent/daemon.py": {"time.time", "time.localtime"},  # reported in heartbeats, for `fogctl doctor`; the hours of training
-    **{f"agent/fog_agent/monitor/{name}.py": {"time.time"} for name in ("frozen", "sampling", "store")},  # the age of captured rows
-    "agent/fog_agent/node/withheld_errors.py": {"time.time"},  # the date of an error, for `fog-agent check`
-    "agent/fog_agent/monitor/command.py": {"time.strftime", "time.localtime"},  # their list
+    "agent/fog_agent/commands/enrolment.py": {"time.time"},  # the words for a line that the broker refuses
+    "agent/fog_agent/commands/join.py": {"time.time"},  # whether the new certificate has expired
+    "agent/fog_agent/daemon/service.py": {"time.time", "time.localtime"},  # reported in heartbeats, for `fogctl doctor`; the hours of training
+    **{f"agent/fog_agent/worker/monitor/{name}.py": {"time.time"} for name in ("frozen", "sampling", "store")},  # the age of captured rows
+    "agent/fog_agent/shared/withheld_errors.py": {"time.time"},  # the date of an error, for `fog-agent check`
+    "agent/fog_agent/commands/capture.py": {"time.strftime", "time.localtime"},  # their list
     "fogctl/fogctl/verbs/doctor.py": {"time.time"},  # compared with the other clocks
     "fogctl/fogctl/verbs/enroll.py": {"time.time"},  # whether new certificates would have expired
     "api/foglearn/fleet/identities.py": {"time.time"},  # the end of a new certificate
     "fogctl/fogctl/verbs/nodes.py": {"time.gmtime", "time.strftime"},  # formats the end of a certificate
-    "learning/fog_learning/data/table_reader/times.py": {"datetime"},  # reads the timestamps in a table
-    "learning/fog_learning/data/table_reader/records.py": {"datetime"},  # the durations in a workbook
-    "learning/fog_learning/data/dataframes.py": {"datetime"},  # the timestamps in a DataFrame
+    "learning/fog_learning/data/tables/reader/times.py": {"datetime"},  # reads the timestamps in a table
+    "learning/fog_learning/data/tables/reader/records.py": {"datetime"},  # the durations in a workbook
+    "learning/fog_learning/data/requests/dataframes.py": {"datetime"},  # the timestamps in a DataFrame
 }
 
 

@@ -10,11 +10,11 @@ import msgspec.inspect as kinds
 import pytest
 from msgspec import Struct
 
-from fog_common.wire.messages import Control
-from fog_coordinator.state.counts import TallyRow
-from fog_coordinator.state.history import ClosedRound, LogLine
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import NodeRow
+from fog_common.wire.control.messages import Control
+from fog_coordinator.state.counters import TallyRow
+from fog_coordinator.state.jobs.history import ClosedRound, LogLine
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.nodes.node import NodeRow
 from fog_learning.core.registry import METHODS
 
 LATER: Final = {"Reply.body"}

@@ -10,7 +10,7 @@ from typing import Any, Final
 import pytest
 import yaml
 
-from fog_agent.config import AgentConfig
+from fog_agent.shared.config import AgentConfig
 from fog_common import config
 from fog_common.errors import ConfigError
 from fog_coordinator.shell.config import CoordinatorConfig

@@ -8,16 +8,17 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import WireError
-from fog_common.runtime import checkpoints, delta_replicas
-from fog_common.runtime.checkpoints import Record
+from fog_common.runtime.checkpoints import record
+from fog_common.runtime.checkpoints.record import Record
 from fog_common.runtime.machine import Blob, Handle
+from fog_common.runtime.replicas import deltas
 from fog_learning.compression.error_feedback import Residual
 from fog_learning.compression.follower import Follower
 from fog_learning.compression.held import HeldModel
 from fog_learning.compression.messages import CHANGES, Delivery, Stamp
 from fog_learning.compression.receipts import Receipts
 from fog_learning.compression.reference import MODELS, ChangeTrail, ReferenceModel
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 
 FIRST = ({"reference": Handle("w1")}, {"digest": 1.0, "bytes": 1000.0})
 
@@ -82,15 +83,15 @@ def test_a_difference_to_a_copy_is_read_only_with_its_base_and_within_bounds():
     old, new = Blob("a" * 64, 5), Blob("b" * 64, 5)
     base = Record("server", "server", 1, 1.0, bytes(range(256)) * 8, b"", b"", (old,), lean=b"")
     copy = replace(base, label=2, blobs=(old, new))
-    replica, blobs = delta_replicas.letter_of(copy, base)
-    assert (delta_replicas.unpacked(replica, base), blobs) == (copy, (new,))
+    replica, blobs = deltas.letter_of(copy, base)
+    assert (deltas.unpacked(replica, base), blobs) == (copy, (new,))
     assert len(replica.packed) < 100
-    bomb = zlib.compress(checkpoints.encode(replace(copy, machine=bytes(2 * delta_replicas.MOST_BYTES))))
-    for packed in (replica.packed[:-3], bomb, zlib.compress(checkpoints.encode(replace(copy, task="other")))):
+    bomb = zlib.compress(record.encode(replace(copy, machine=bytes(2 * deltas.MOST_BYTES))))
+    for packed in (replica.packed[:-3], bomb, zlib.compress(record.encode(replace(copy, task="other")))):
         with pytest.raises(WireError):
-            delta_replicas.unpacked(replace(replica, packed=packed), base)
+            deltas.unpacked(replace(replica, packed=packed), base)
     with pytest.raises(WireError):
-        delta_replicas.unpacked(replica, replace(base, job_now=2.0))
+        deltas.unpacked(replica, replace(base, job_now=2.0))
 
 
 def test_the_first_call_of_a_root_that_has_fallen_back_settles_nothing_when_it_comes_twice():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fog_common.bus.base import BusEvent, Connected, Disconnected, Received, Will
-from fog_sim.bad_link import BadLink, Cycle, LinkSchedule
+from fog_lab.testbed.bad_link import BadLink, Cycle, LinkSchedule
 from fog_sim.kernel import Kernel
 from fog_sim.lane import Port
 from fog_sim.links import WIRED, LinkModel

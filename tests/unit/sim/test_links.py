@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from fog_common.bus.base import BusEvent, Received
 from fog_common.energy.hardware import LTE
-from fog_common.facts import Links, NodeLink
-from fog_learning.job.place import USUAL_LINK
+from fog_common.wire.facts import Links, NodeLink
+from fog_learning.job.node_profile import USUAL_LINK
 from fog_sim.kernel import Kernel
 from fog_sim.lane import Port
 from fog_sim.links import PRESETS, LinkModel

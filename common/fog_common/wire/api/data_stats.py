@@ -6,8 +6,8 @@ from typing import Literal
 
 from msgspec import Struct
 
-from fog_common.wire.data_stats import StatsAnswer
-from fog_common.wire.inputs import ColumnKind
+from fog_common.wire.data.data_stats import StatsAnswer
+from fog_common.wire.data.inputs import ColumnKind
 
 FindingKind = Literal[
     "no_answer", "refused", "unreadable", "few_rows", "withheld", "shape", "missing_column", "kind", "missing_values", "constant", "missing_class",

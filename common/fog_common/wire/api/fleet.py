@@ -5,9 +5,9 @@ from __future__ import annotations
 from msgspec import Struct
 
 from fog_common.wire.api.jobs import BudgetUse, Energy, JobSummary, SourceShown
-from fog_common.wire.link import LinkReport
-from fog_common.wire.messages import Profile
-from fog_common.wire.privacy import LedgerStates
+from fog_common.wire.control.link import LinkReport
+from fog_common.wire.control.messages import Profile
+from fog_common.wire.security.privacy import LedgerStates
 
 
 class Pong(Struct, frozen=True, kw_only=True):

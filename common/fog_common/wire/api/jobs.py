@@ -9,16 +9,16 @@ from typing import Any, Final, Literal
 
 from msgspec import UNSET, Struct, UnsetType
 
-from fog_common.wire.anomalies import Threshold
-from fog_common.wire.api.classes import ClassMetrics
+from fog_common.wire.api.class_metrics import ClassMetrics
 from fog_common.wire.api.contributions import ContributionReport
 from fog_common.wire.api.plans import PlanReport, RowsStay, StepBytes
 from fog_common.wire.api.row_movement import RowsMoved
 from fog_common.wire.api.serving import ServingShown
 from fog_common.wire.api.slots import EvaluatedPeer, NodeRatings, OwnModelShown, PairsShown, PeerModelShown, SlotShown
-from fog_common.wire.inputs import Inputs, Scale
-from fog_common.wire.modules import ShippedModule
-from fog_common.wire.privacy import JobPrivacy, LineageAccount
+from fog_common.wire.data.anomalies import Threshold
+from fog_common.wire.data.inputs import Inputs, Scale
+from fog_common.wire.files.modules import ShippedModule
+from fog_common.wire.security.privacy import JobPrivacy, LineageAccount
 from fog_common.wire.types import Whole
 
 

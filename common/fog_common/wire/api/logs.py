@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from fog_common.wire.logs import LogCursor
+from fog_common.wire.control.logs import LogCursor
 
 
 class WorkerLog(Struct, frozen=True, kw_only=True):

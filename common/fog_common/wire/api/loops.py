@@ -8,7 +8,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.ids import Id
 from fog_common.wire.api.rollouts import LabelGate
-from fog_common.wire.privacy import JobPrivacy
+from fog_common.wire.security.privacy import JobPrivacy
 from fog_common.wire.types import Finite, Text, Whole, Word
 
 CyclePhase = Literal["training", "exporting", "gating", "promoted", "rejected", "failed", "stopped"]

@@ -10,8 +10,8 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from fog_common.errors import ConfigError
 from fog_common.ids import Id
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.modules import ShippedModule, pinned_module
-from fog_common.wire.serving import Export, Precision, StoredFile
+from fog_common.wire.files.modules import ShippedModule, pinned_module
+from fog_common.wire.serving.deployment import Export, Precision, StoredFile
 from fog_common.wire.types import Texts
 
 _TAG: Final = r"[a-z][a-z0-9-]{0,31}"

@@ -6,8 +6,8 @@ from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from fog_common.wire.monitoring import LabelCounts
-from fog_common.wire.serving import ShadowCounts
+from fog_common.wire.serving.deployment import ShadowCounts
+from fog_common.wire.serving.monitoring import LabelCounts
 from fog_common.wire.types import Ratio
 
 RolloutPhase = Literal["exporting", "canary", "loading", "switching", "done", "rolling_back", "rolled_back"]

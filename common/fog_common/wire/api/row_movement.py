@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from fog_common.facts import NodeLink
-from fog_common.wire.consent import Sharer
+from fog_common.wire.data.consent import Sharer
+from fog_common.wire.facts import NodeLink
 
 
 class RowPlace(Struct, frozen=True, kw_only=True):

@@ -6,8 +6,8 @@ from typing import Literal
 
 from msgspec import Struct
 
-from fog_common.wire.monitoring import CaptureState, DriftState
-from fog_common.wire.serving import EarlyExit, Signature
+from fog_common.wire.serving.deployment import EarlyExit, Signature
+from fog_common.wire.serving.monitoring import CaptureState, DriftState
 
 ServerState = Literal["answering", "helping", "starting", "refused", "failed", "draining", "offline"]
 """helping: it computes segments for other nodes, or is ready to; refused: by the coordinator or by the node; failed: it cannot get or load the model, or its worker has ended."""

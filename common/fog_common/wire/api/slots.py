@@ -7,7 +7,7 @@ from typing import Literal
 from msgspec import Struct
 
 from fog_common.ids import Id
-from fog_common.wire.own_models import OwnLack
+from fog_common.wire.control.personalised_models import OwnLack
 
 PeerPart = Literal["averaged", "away", "silent", "refused", "untrained"]
 """What became of a peer's last model: it is in the result; its node was offline; it did not come in time; it did not fit the job's model or was not

@@ -11,17 +11,17 @@ from typing import Final
 from msgspec import Struct, field
 
 from fog_common.energy.hardware import board_of
-from fog_common.facts import NodeLink
 from fog_common.runtime.machine import Measure, Peer
 from fog_common.telemetry.metrics import CodecReason, codec_gauge
+from fog_common.wire.facts import NodeLink
 from fog_common.wire.text import listed
 from fog_learning.compression.auto.ladder import ROUNDS, NodeCosts, Pricing, Rung
 from fog_learning.core.costs.codec_sizes import payload_bytes
 from fog_learning.core.costs.demands import value_bytes
+from fog_learning.job.compression_scheme import Scheme
+from fog_learning.job.node_profile import USUAL_BYTE_J
 from fog_learning.job.objectives import OBJECTIVES, Cost, Prices
 from fog_learning.job.participation import Participation
-from fog_learning.job.place import USUAL_BYTE_J
-from fog_learning.job.scheme import Scheme
 from fog_learning.job.sections import JobFile, Placing
 
 UNKNOWN_BYTES_S: Final = 125_000.0

@@ -13,8 +13,8 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.telemetry.metrics import CodecReason
+from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.objectives import Prices
-from fog_learning.job.scheme import Scheme
 
 ROUNDS: Final = {
     Scheme(): 11.0,

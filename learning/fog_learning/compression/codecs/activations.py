@@ -15,7 +15,7 @@ from fog_learning.compression.codecs.quantize import dequantized, quantized, two
 from fog_learning.core.arrays import Array
 from fog_learning.core.costs.codec_sizes import kept, scales_of
 from fog_learning.core.costs.cut_codecs import SCALE_BYTES, position_form
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 
 TINY: Final = np.finfo(np.float32).tiny
 LARGEST_HALF: Final = 65504.0

@@ -20,7 +20,7 @@ from fog_learning.compression.codecs.quantize import read_quantized, write_quant
 from fog_learning.compression.codecs.tcs import read_tcs, write_tcs
 from fog_learning.core.arrays import Array
 from fog_learning.core.costs.codec_sizes import Shapes, kept, size_of
-from fog_learning.job.scheme import CodecName, Scheme
+from fog_learning.job.compression_scheme import CodecName, Scheme
 
 NUMBERED: Final[tuple[CodecName, ...]] = ("none", "float16", "quantize", "topk", "ternary", "sign", "lowrank", "tcs", "union")
 """A codec's place is its number on the wire; a new one goes to the end."""

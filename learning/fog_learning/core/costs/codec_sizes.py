@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from math import ceil, log2, prod
 from typing import Final
 
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 
 Shapes = Sequence[tuple[int, ...]]
 """Of the tensors that lie one after the other in a vector."""

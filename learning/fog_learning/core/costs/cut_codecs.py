@@ -8,7 +8,7 @@ from typing import Final, Literal
 from fog_common.errors import ConfigError
 from fog_learning.core.costs.codec_sizes import kept
 from fog_learning.job.compression import CodecChoice
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 
 CutType = Literal["float32", "float16", "int8"]
 CutCodec = CutType | CodecChoice

@@ -8,7 +8,7 @@ from msgspec import UNSET
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Numbers
-from fog_common.wire.api.shown import TAKEN
+from fog_common.wire.api.json_form import TAKEN
 from fog_learning.core.class_counts import COUNT, MOST_CLASSES, RESERVED, TRAIN, counts_of, is_class_count
 from fog_learning.core.evaluation_sums import EXAMPLES, rated_numbers
 from fog_learning.core.job_metrics import OF_CLASS, JobMetrics, named_metrics, recorded_name

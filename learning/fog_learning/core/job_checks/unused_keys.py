@@ -14,7 +14,7 @@ from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of, plan_of
 from fog_learning.core.round_settings import OptimizerSettings
 from fog_learning.job.checks import unread_keys
-from fog_learning.job.idle import Idle, idle_warnings
+from fog_learning.job.ineffective_keys import Idle, idle_warnings
 from fog_learning.job.sections import JobFile, Topology, Where, job_spec
 
 

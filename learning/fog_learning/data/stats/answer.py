@@ -17,8 +17,8 @@ from fog_common.errors import ConfigError, WireError
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.parcels import packed, unpacked
 from fog_common.identity.roles import Keys
-from fog_common.wire.data_stats import MOST_BYTES, Limits, NodeFigures, StatsAnswer, StatsAsk, StatsOrder
-from fog_common.wire.proofs import SealedParcel
+from fog_common.wire.data.data_stats import MOST_BYTES, Limits, NodeFigures, StatsAnswer, StatsAsk, StatsOrder
+from fog_common.wire.security.signatures import SealedParcel
 from fog_common.wire.text import printable
 from fog_learning.job.table_format import TableFormat
 

@@ -8,7 +8,7 @@ from statistics import median_low
 from typing import Final, NamedTuple, get_args
 
 from fog_common.wire.api.data_stats import ColumnStats, DataFinding, DataStats, FindingKind, NodeStats
-from fog_common.wire.data_stats import LEAST_COUNT, MOST_WORDS, NodeFigures
+from fog_common.wire.data.data_stats import LEAST_COUNT, MOST_WORDS, NodeFigures
 from fog_common.wire.text import listed, printable
 from fog_learning.data.stats.pooling import Fleet, PooledColumn, is_compared, pooled
 

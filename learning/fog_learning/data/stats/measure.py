@@ -10,12 +10,12 @@ from typing import Any, Final
 import numpy as np
 from msgspec.structs import replace
 
-from fog_common.wire.data_stats import BINS, LEAST_COUNT, MOST_WORDS, BinRun, ColumnFigures, NodeFigures
+from fog_common.wire.data.data_stats import BINS, LEAST_COUNT, MOST_WORDS, BinRun, ColumnFigures, NodeFigures
 from fog_common.wire.types import FEW
 from fog_learning.data.labels import word
 from fog_learning.data.lazy import BLOCK_VALUES
 from fog_learning.data.stats.source import LONGEST, Source
-from fog_learning.data.table_reader import Column
+from fog_learning.data.tables.reader import Column
 
 Array = np.ndarray[Any, Any]
 

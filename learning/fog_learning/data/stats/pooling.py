@@ -12,8 +12,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from fog_common.wire.api.data_stats import ColumnStats, Histogram
-from fog_common.wire.data_stats import BINS, ColumnFigures, NodeFigures
-from fog_common.wire.inputs import ColumnKind
+from fog_common.wire.data.data_stats import BINS, ColumnFigures, NodeFigures
+from fog_common.wire.data.inputs import ColumnKind
 
 SPAN: Final = 4.0
 """Standard deviations on each side of the fleet's mean that the equal bins cover."""

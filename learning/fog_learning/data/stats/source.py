@@ -11,11 +11,11 @@ import numpy as np
 from fog_common.wire.types import FEW
 from fog_learning.data import load_dataset, unpacked
 from fog_learning.data.base import Columns, DataError, Unclear
-from fog_learning.data.choice import LABEL_COLUMNS
 from fog_learning.data.contents import surveyed
-from fog_learning.data.parts import visible
-from fog_learning.data.table_files import Parts, table_files
-from fog_learning.data.table_reader import Column, open_table
+from fog_learning.data.tables.column_roles import LABEL_COLUMNS
+from fog_learning.data.tables.files import Parts, table_files
+from fog_learning.data.tables.reader import Column, open_table
+from fog_learning.data.train_test import visible
 from fog_learning.job.table_format import TableFormat
 
 LONGEST: Final = 100

@@ -17,7 +17,7 @@ from msgspec import Struct, field
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Command, Event, Failed, Finish, Machine, Numbers, Peer, Ran, Run, Started, Waiting
-from fog_common.wire.serving import Precision
+from fog_common.wire.serving.deployment import Precision
 from fog_learning.core.evaluation_sums import EXAMPLES
 from fog_learning.core.method import Method, Role, no_rounds
 from fog_learning.core.op import Op

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_common.deprecation import old_names
+from fog_common.compat.deprecation import old_names
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
 from fog_learning.compression.descriptor import checked_auto

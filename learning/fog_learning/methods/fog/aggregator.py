@@ -8,7 +8,7 @@ from typing import Final
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.backports import Self
+from fog_common.compat.backports import Self
 from fog_common.runtime.machine import (
     Command,
     Delivered,
@@ -33,7 +33,7 @@ from fog_common.runtime.machine import (
     Waiting,
     Woke,
 )
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.compression.channel import CompressedClientChannel
 from fog_learning.compression.descriptor import seed_of
 from fog_learning.compression.follower import Follower

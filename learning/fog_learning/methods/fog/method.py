@@ -48,7 +48,7 @@ from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.core.method import LOSS, RATING, Method, ModelFacts, Role, ledger_of
 from fog_learning.core.op_table import rows
 from fog_learning.job.checks import refuse_idle, refuse_rule
-from fog_learning.job.idle import Idle
+from fog_learning.job.ineffective_keys import Idle
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fog.aggregator import Aggregator, HeadResidual
 from fog_learning.methods.fog.asynchronous.descriptor import asynchronous
@@ -68,11 +68,11 @@ from fog_learning.protocols.offload.sharing import descriptor as sharing
 from fog_learning.protocols.offload.sharing.keeper import RowKeeper
 from fog_learning.protocols.rounds import first_weights
 from fog_learning.protocols.rounds.closing import Closing
+from fog_learning.protocols.rounds.contributions import Valuation
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.local_steps import StepChooser
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.strikes import Strikes
-from fog_learning.protocols.rounds.valuation import Valuation
 from fog_learning.protocols.secure.descriptor import secure_variant
 from fog_learning.protocols.tree.agreement import Agreement
 from fog_learning.protocols.tree.calling import Calling

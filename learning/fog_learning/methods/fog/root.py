@@ -8,7 +8,7 @@ from typing import Literal
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.backports import Self
+from fog_common.compat.backports import Self
 from fog_common.runtime.machine import (
     Command,
     Delivered,
@@ -33,21 +33,21 @@ from fog_common.runtime.machine import (
     Waiting,
     Woke,
 )
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.compression.channel import PLAIN_SERVER, SERVER_OPS, CompressedServerChannel, ServerChannel
 from fog_learning.compression.messages import Receipt, Stamp
 from fog_learning.compression.receipts import Receipts
 from fog_learning.core.evaluation_sums import rated_numbers
-from fog_learning.core.ledger import Ledger
+from fog_learning.core.round_log import Ledger
 from fog_learning.core.round_settings import START_LOSS
 from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
 from fog_learning.protocols.rounds.alarm import Alarm
+from fog_learning.protocols.rounds.contributions import Valuation
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
 from fog_learning.protocols.rounds.local_steps import TRAINING_S, StepChooser
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.train_metrics import measure_loss
-from fog_learning.protocols.rounds.valuation import Valuation
 from fog_learning.protocols.tree.calling import Cohort
 from fog_learning.protocols.tree.compressed import Downlink, sender_key
 from fog_learning.protocols.tree.evaluation import Evaluate

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import asdict, replace
 
-from fog_common.backports import Self
+from fog_common.compat.backports import Self
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Command, Delivered, Event, Joined, Machine, Save
 from fog_learning.job.privacy import SMALLEST_GROUP, SecureAggregation

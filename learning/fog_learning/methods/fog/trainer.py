@@ -5,8 +5,8 @@ from __future__ import annotations
 from msgspec import UNSET, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.backports import Self
 from fog_common.buffers import is_large
+from fog_common.compat.backports import Self
 from fog_common.runtime.machine import (
     Blob,
     Cancel,
@@ -28,7 +28,7 @@ from fog_common.runtime.machine import (
     Waiting,
     Woke,
 )
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.compression.channel import PLAIN_CLIENT, ClientChannel
 from fog_learning.compression.error_feedback import SentUpdate
 from fog_learning.core.op import FINAL

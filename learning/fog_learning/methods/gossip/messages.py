@@ -8,7 +8,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Fading, Numbers, Ref
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_common.wire.types import MANY, Amount, Names, Round, Text, Whole, Word
 from fog_learning.job.sections import Count, Fraction, NotNegative
 from fog_learning.protocols.tree.messages import Consensus

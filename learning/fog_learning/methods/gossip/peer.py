@@ -31,7 +31,7 @@ from fog_common.runtime.machine import (
     Waiting,
     Woke,
 )
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.core.op import FINAL
 from fog_learning.methods.gossip.messages import AskModel, Cut, Halted, Here, InRange, Instance, Model, Plan, Report, Silent, Told
 from fog_learning.protocols.evaluator.remote import ModelRated, RateModel

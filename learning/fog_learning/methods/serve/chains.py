@@ -10,7 +10,7 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.runtime.machine import Ref
-from fog_common.wire.split import SegmentChain
+from fog_common.wire.serving.split import SegmentChain
 from fog_learning.methods.serve.parts import BlockSpan, NodeParts
 from fog_learning.serving.inference.cutting import row_bytes, tensor_before
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES

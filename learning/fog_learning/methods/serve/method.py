@@ -14,7 +14,7 @@ from msgspec import Struct
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.method import Method, Role, no_rounds
-from fog_learning.job.idle import Idle
+from fog_learning.job.ineffective_keys import Idle
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.serve.entry import EntryTask
 from fog_learning.methods.serve.plan import Plan

@@ -8,8 +8,8 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.runtime.machine import Failed, OpNumbers, Ran, Ref, RunOn
-from fog_common.wire.serving import Release
-from fog_common.wire.split import SegmentChain
+from fog_common.wire.serving.deployment import Release
+from fog_common.wire.serving.split import SegmentChain
 from fog_learning.core.op import TOUCH_FLOPS
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.versions import same_session

@@ -6,8 +6,8 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from fog_common.wire.serving import MAX_BATCH
-from fog_learning.job.drift import Drift
+from fog_common.wire.serving.deployment import MAX_BATCH
+from fog_learning.job.drift_settings import Drift
 from fog_learning.serving.inference.cutting import CutKeys
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 from fog_learning.serving.inference.ops import AgreeBy

@@ -13,7 +13,7 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.runtime.machine import Send
-from fog_common.wire.split import LinkFigures
+from fog_common.wire.serving.split import LinkFigures
 from fog_learning.serving.inference.passing import LONGEST_PING, LinkPing
 
 SAMPLES: Final = 3

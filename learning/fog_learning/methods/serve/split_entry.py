@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Delivered, Event, Failed, Joined, Left, OpNumbers, Ran, RunOn, Send, Started, Woke
 from fog_common.telemetry.requests import ROWS
-from fog_common.wire.serving import ServingState
-from fog_common.wire.split import SplitState
+from fog_common.wire.serving.deployment import ServingState
+from fog_common.wire.serving.split import SplitState
 from fog_common.wire.text import printable
 from fog_learning.core.costs.cut_codecs import cut_name
 from fog_learning.methods.serve.backlog import Admitted

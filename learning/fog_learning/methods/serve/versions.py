@@ -9,7 +9,7 @@ from blake3 import blake3
 from msgspec import Struct
 
 from fog_common.runtime.machine import Ref
-from fog_common.wire.serving import Deployment, Export, Release
+from fog_common.wire.serving.deployment import Deployment, Export, Release
 from fog_learning.serving.inference.checks import has_varying_cost
 
 

@@ -16,8 +16,8 @@ from fog_common.errors import ConfigError, WireError
 from fog_common.files.folder import FileFolder
 from fog_common.wire import tensors
 from fog_common.wire.api.models import Provenance
-from fog_common.wire.media import ImageInput
-from fog_common.wire.serving import StoredFile
+from fog_common.wire.data.media import ImageInput
+from fog_common.wire.serving.deployment import StoredFile
 from fog_learning.job.pretrained import Pretrained
 
 DESCRIPTION: Final = "foglearn.pretrained.1"

@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from fog_common.errors import ConfigError, FogError
-from fog_common.wire.media import NO_TOKEN
+from fog_common.wire.data.media import NO_TOKEN
 from fog_learning.job.pretrained import Pretrained
 from fog_learning.models.pretrained.base_file import Description, find_base, read_description
 

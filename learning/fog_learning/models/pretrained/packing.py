@@ -16,7 +16,7 @@ from transformers.utils.constants import IMAGENET_DEFAULT_MEAN, IMAGENET_DEFAULT
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.models import Provenance
-from fog_common.wire.serving import StoredFile
+from fog_common.wire.serving.deployment import StoredFile
 from fog_learning.models.pretrained.base_file import DESCRIPTION, Description, base_cache, identify
 from fog_learning.models.pretrained.hub import Checkpoint
 from fog_learning.models.pretrained.network import Backbone, reported, safe_config, takes_images

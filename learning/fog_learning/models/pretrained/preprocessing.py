@@ -9,8 +9,8 @@ import numpy as np
 from PIL import Image
 
 from fog_common.errors import ConfigError
-from fog_common.wire.media import ImageInput, Resample
-from fog_learning.data.pixels import fitted
+from fog_common.wire.data.media import ImageInput, Resample
+from fog_learning.data.images.pixels import fitted
 from fog_learning.models.pretrained.base_file import Preprocessing
 
 TOLERANCE: Final = 0.5

@@ -17,8 +17,8 @@ from fog_common.wire.text import printable
 from fog_learning.compression.follower import Follower
 from fog_learning.compression.messages import Delivery
 from fog_learning.core.evaluation_sums import federated_numbers, first_metric
-from fog_learning.core.ledger import Ledger
 from fog_learning.core.op import FINAL
+from fog_learning.core.round_log import Ledger
 from fog_learning.job.sections import Adaptation, JobFile
 from fog_learning.protocols.buffered.messages import SERVER, EvaluationAnswer, EvaluationCall
 from fog_learning.protocols.rounds.adapting import adapted_name, adapted_numbers, adapting

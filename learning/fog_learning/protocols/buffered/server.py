@@ -8,7 +8,7 @@ from typing import Final
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.backports import Self
+from fog_common.compat.backports import Self
 from fog_common.runtime.machine import (
     Command,
     Delivered,
@@ -33,12 +33,12 @@ from fog_common.runtime.machine import (
     Waiting,
     WakeAt,
 )
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_common.wire.text import printable
 from fog_learning.compression.channel import PLAIN_SERVER, SERVER_OPS, CompressedServerChannel, ServerChannel
 from fog_learning.compression.messages import Delivery
 from fog_learning.core.evaluation_sums import rated_numbers
-from fog_learning.core.ledger import Ledger
+from fog_learning.core.round_log import Ledger
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.sections import Asynchrony
 from fog_learning.protocols.buffered.evaluation import ServerEvaluations

@@ -15,7 +15,7 @@ from fog_common.runtime.machine import Command, Delivered, Event, Joined, Left, 
 from fog_common.wire.text import printable
 from fog_common.wire.types import Round, Text, Whole
 from fog_learning.core.evaluation_sums import believed
-from fog_learning.core.ledger import Ledger
+from fog_learning.core.round_log import Ledger
 from fog_learning.job.sections import JobFile
 
 EVALUATOR: Final = "rater"

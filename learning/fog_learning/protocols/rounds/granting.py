@@ -11,7 +11,7 @@ from typing import Any
 from msgspec import Struct, field
 
 from fog_common.runtime.machine import Numbers, Run
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.core.op_table import GRANT
 
 

@@ -18,7 +18,7 @@ from fog_common.energy.hardware import board_of
 from fog_common.runtime.machine import Numbers, Peer, RoundRecord
 from fog_learning.core.evaluation_sums import credible, weighted_mean
 from fog_learning.core.round_settings import FIRST_STEPS, START_LOSS
-from fog_learning.job.place import USUAL_BYTE_J
+from fog_learning.job.node_profile import USUAL_BYTE_J
 from fog_learning.job.sections import Budgets, JobFile
 
 MOST_STEPS: Final = 1000

@@ -13,7 +13,7 @@ from typing import Annotated, Final
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.runtime.machine import Numbers, Peer
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_common.wire.types import MANY, Amount, SlotNumber
 from fog_learning.core.evaluation_sums import credible
 from fog_learning.core.round_settings import START_LOSS

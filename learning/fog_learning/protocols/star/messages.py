@@ -9,10 +9,10 @@ from typing import Annotated
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.runtime.machine import WHOLE, Catching, Fading, Numbers, Ref
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_common.wire.types import MANY, Round, SlotNumber, Text, Whole, Word
 from fog_learning.compression.messages import Delivery, Receipt, RoundReceipt, Stamp
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 from fog_learning.protocols.offload.movement.messages import Lost, Portions
 from fog_learning.protocols.rounds.local_steps import Steps
 from fog_learning.protocols.rounds.sampling import Gain

@@ -22,7 +22,7 @@ from fog_common.runtime.machine import (
     WakeAt,
     Woke,
 )
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.compression.channel import PLAIN_CLIENT, ClientChannel
 from fog_learning.core.evaluation_sums import OWN, federated_numbers
 from fog_learning.job.privacy import SMALLEST_GROUP, SecureAggregation

@@ -7,7 +7,7 @@ from typing import Final, Literal
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.backports import Self
+from fog_common.compat.backports import Self
 from fog_common.runtime.machine import (
     Blob,
     Cancel,
@@ -36,25 +36,25 @@ from fog_common.runtime.machine import (
     WakeAt,
     Woke,
 )
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.compression.channel import PLAIN_SERVER, SERVER_OPS, CompressedServerChannel, ServerChannel
 from fog_learning.compression.held import HeldModel
 from fog_learning.compression.messages import Delivery, Stamp
 from fog_learning.core.evaluation_sums import federated_numbers, rated_numbers, weighted_mean
-from fog_learning.core.ledger import Ledger
+from fog_learning.core.round_log import Ledger
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.aggregation import Aggregation
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import Adaptation, Stragglers
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
 from fog_learning.protocols.rounds.adapting import adapted_numbers
 from fog_learning.protocols.rounds.closing import Closing, stale_weight
+from fog_learning.protocols.rounds.contributions import Valuation
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
 from fog_learning.protocols.rounds.local_steps import StepChooser, pace_numbers
-from fog_learning.protocols.rounds.resting import Instance
+from fog_learning.protocols.rounds.slow_members import Instance
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.rounds.train_metrics import mean_metrics, measure_loss
-from fog_learning.protocols.rounds.valuation import Valuation
 from fog_learning.protocols.star.messages import (
     Behind,
     Branch,

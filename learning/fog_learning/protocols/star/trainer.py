@@ -32,7 +32,7 @@ from fog_common.runtime.machine import (
     Started,
     Waiting,
 )
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.compression.channel import PLAIN_CLIENT, ClientChannel, CompressedClientChannel
 from fog_learning.compression.error_feedback import SentUpdate
 from fog_learning.compression.held import first
@@ -45,8 +45,8 @@ from fog_learning.protocols.offload.sharing.sharer import SampleSharer
 from fog_learning.protocols.rounds.adapting import adapted_name, adapting
 from fog_learning.protocols.rounds.first_weights import gives_first_weights
 from fog_learning.protocols.rounds.local_steps import asked_steps, timed
-from fog_learning.protocols.rounds.resting import queue_length
 from fog_learning.protocols.rounds.sampling import gained, reported
+from fog_learning.protocols.rounds.slow_members import queue_length
 from fog_learning.protocols.rounds.train_metrics import measure_loss
 from fog_learning.protocols.star.messages import Behind, Branch, CatchUp, CodedCall, CodedUpdate, NoUpdate, RoundCall, Update, branch_at
 

@@ -8,10 +8,10 @@ from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Cast, Command, Numbers, Peer, Send
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.protocols.rounds.granting import Granting
-from fog_learning.protocols.rounds.resting import Resting
 from fog_learning.protocols.rounds.sampling import ClientSampler, Showing
+from fog_learning.protocols.rounds.slow_members import Resting
 from fog_learning.protocols.star.messages import RoundCall, Update
 
 

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from fog_common.runtime.machine import Command, Ref, Send
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.protocols.offload.movement.messages import Lost
 from fog_learning.protocols.tree.evaluation import Evaluate
 from fog_learning.protocols.tree.messages import Call, Child, Line, PassOn

@@ -15,7 +15,7 @@ from fog_common.runtime.machine import Command, Delivered, Event, Failed, Joined
 from fog_learning.compression.channel import CompressedClientChannel
 from fog_learning.compression.held import ChangeLog, HeldModel
 from fog_learning.compression.messages import Delivery, Receipt, Stamp
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 from fog_learning.protocols.tree.messages import Call, Child, Contribution, Lagging, LeanCall, ModelWay, NoContribution
 from fog_learning.protocols.tree.places import Places
 

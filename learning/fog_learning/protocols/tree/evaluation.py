@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.runtime.machine import Numbers
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_common.wire.types import MANY, AnyFloat, SlotNumber, Word
 from fog_learning.core.evaluation_sums import OWN, believed, federated_numbers, first_metric, rated_numbers, subtotals
 from fog_learning.core.job_metrics import JobMetrics

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import Blob, Command, Event, Failed, Handle, Measure, Peer, Ran, Ref, Send, Waiting
 from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.protocols.rounds.closing import Closing
-from fog_learning.protocols.rounds.resting import Resting
+from fog_learning.protocols.rounds.slow_members import Resting
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.tree.agreement import Agreement
 from fog_learning.protocols.tree.calling import Calling, Cohort, headed

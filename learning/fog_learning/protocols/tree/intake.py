@@ -9,7 +9,7 @@ from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Blob, Handle, Ref, Run, Tag
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.compression.channel import decode, merge_decoded
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.protocols.offload.movement.lost_rows import LostTrainers

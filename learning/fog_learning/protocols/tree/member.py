@@ -9,11 +9,11 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType, field
 
 from fog_common.runtime.machine import Blob, Command, Failed, Numbers, Peer, Ran, Ref, Run, Send, Waiting
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.compression.messages import Stamp
 from fog_learning.protocols.offload.movement.messages import Portions
-from fog_learning.protocols.rounds.resting import queue_length
 from fog_learning.protocols.rounds.sampling import Showings
+from fog_learning.protocols.rounds.slow_members import queue_length
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.messages import (
     Call,

@@ -13,14 +13,14 @@ from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
-from fog_common.facts import NodeLink
 from fog_common.runtime.machine import Catching, Fading, Numbers, Peer, Ref
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
+from fog_common.wire.facts import NodeLink
 from fog_common.wire.types import MANY, Amount, AnyFloat, Finite, Names, Round, SlotNumber, Text, Whole, Wholes, Word
 from fog_learning.compression.messages import Delivery, Receipt, Stamp
 from fog_learning.core.evaluation_sums import credible
-from fog_learning.job.idle import Idle
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
+from fog_learning.job.ineffective_keys import Idle
 from fog_learning.job.sections import Count, NotNegative, Positive
 from fog_learning.protocols.offload.movement.messages import Lost, Portions
 from fog_learning.protocols.rounds.local_steps import Steps, pace_numbers

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from msgspec import Struct, field
 
 from fog_common.runtime.machine import Peer
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.protocols.rounds.strikes import MOST_EXAMPLES
 
 

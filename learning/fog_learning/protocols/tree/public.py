@@ -21,7 +21,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Ran, Ref, Run
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 
 
 def usual_step(scheme: Scheme) -> float | None:

@@ -9,7 +9,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Event, Handle, Peer, Ref, Send, Waiting
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.core.evaluation_sums import credible
 from fog_learning.job.privacy import SMALLEST_GROUP
 from fog_learning.protocols.secure.channel import CUT, TOO_FEW, Abandoned, Broken, Opened, SecureClientChannel, SecureServerChannel

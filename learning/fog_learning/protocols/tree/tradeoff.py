@@ -9,7 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.energy.hardware import LTE, WIFI
-from fog_common.facts import NodeLink
+from fog_common.wire.facts import NodeLink
 from fog_learning.job.sections import NotNegative, Positive
 from fog_learning.protocols.tree.agreement import Agreement
 from fog_learning.protocols.tree.graphs import Graph

@@ -12,7 +12,7 @@ from math import sqrt
 from typing import Final
 
 from fog_common.errors import ConfigError
-from fog_common.wire.serving import EarlyExit, ExitCounts, Export
+from fog_common.wire.serving.deployment import EarlyExit, ExitCounts, Export
 
 Z: Final = 1.645
 """Standard deviations of the margin: 95 %, one-sided."""

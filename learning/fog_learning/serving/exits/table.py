@@ -7,7 +7,7 @@ from typing import Final
 
 import numpy as np
 
-from fog_common.wire.serving import ExitCounts, ExitTable
+from fog_common.wire.serving.deployment import ExitCounts, ExitTable
 from fog_learning.core.arrays import Array
 from fog_learning.serving.exits.choice import exit_sets
 from fog_learning.serving.exits.confidence import confidence

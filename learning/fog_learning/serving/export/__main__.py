@@ -19,10 +19,10 @@ import msgspec
 
 from fog_common.errors import ConfigError, FogError, Refused
 from fog_common.files.folder import FileFolder
-from fog_common.program.tether import die_with_parent
+from fog_common.system.tether import die_with_parent
 from fog_common.wire.api.files import MOST_ONNX_BYTES
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.serving import Export
+from fog_common.wire.serving.deployment import Export
 from fog_common.wire.text import printable
 
 NOT_HERE: Final = 3

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from fog_common.wire.serving import TensorSpec
+from fog_common.wire.serving.deployment import TensorSpec
 from fog_common.wire.text import printable
 
 

@@ -10,11 +10,11 @@ from typing import Any, Final
 import numpy as np
 from onnx import ModelProto, TensorProto, ValueInfoProto, helper
 
+from fog_common.config.mismatch import suggest
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
-from fog_common.mismatch import suggest
-from fog_common.wire.media import DeclaredImage, SoundInput
-from fog_common.wire.serving import Datatype, TensorSpec
+from fog_common.wire.data.media import DeclaredImage, SoundInput
+from fog_common.wire.serving.deployment import Datatype, TensorSpec
 from fog_learning.core.arrays import Array
 from fog_learning.serving.export.graph import fed_inputs
 from fog_learning.serving.export.scale_check import check_scale

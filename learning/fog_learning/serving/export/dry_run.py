@@ -1,6 +1,6 @@
 """Export a Learner with its initial weights, and keep only the warnings: `python -m fog_learning.serving.export.dry_run FOLDER`.
 
-The other end is training/export_trial.py.
+The other end is process/export_trial.py.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from typing import Final
 
 from fog_common.disclosure import Problem, framed, problem_of, public
 from fog_common.errors import FogError
-from fog_common.program.tether import die_with_parent
+from fog_common.system.tether import die_with_parent
 from fog_learning.serving.export.converted import NOT_INSTALLED
 from fog_learning.serving.export.writing import NO_MODULE
-from fog_learning.training.export_trial import NOT_TRIED, SETUP_FILE, WARNINGS_FILE
-from fog_learning.training.process import LearnerProcess
+from fog_learning.training.process.export_trial import NOT_TRIED, SETUP_FILE, WARNINGS_FILE
+from fog_learning.training.process.parent import LearnerProcess
 
 BATCH_SIZES: Final = (1, 3)
 """The large batch of a real export would take much of the time and memory."""

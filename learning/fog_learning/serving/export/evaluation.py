@@ -9,7 +9,7 @@ import numpy as np
 from msgspec import Struct
 
 from fog_common.errors import ConfigError
-from fog_common.wire.inputs import Scale
+from fog_common.wire.data.inputs import Scale
 from fog_learning.core.arrays import Array
 from fog_learning.core.evaluation_sums import rated_numbers, regression_part
 from fog_learning.serving.export.files import BATCH_ROWS, ExportFiles

@@ -11,11 +11,11 @@ import psutil
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_common.deprecation import old_names
+from fog_common.compat.deprecation import old_names
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
 from fog_common.files.store import lack_of_room, stored_file
-from fog_common.wire.serving import ExitHead, Export, Precision, Signature
+from fog_common.wire.serving.deployment import ExitHead, Export, Precision, Signature
 from fog_learning.serving.export.blocks import block_models
 from fog_learning.serving.export.borders import Chain
 from fog_learning.serving.export.graph import BlockModel

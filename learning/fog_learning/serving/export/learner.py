@@ -17,7 +17,7 @@ from onnx import ModelProto, TensorProto, helper
 
 from fog_common.disclosure import Problem, framed, problem_of, public
 from fog_common.errors import ConfigError, OpError
-from fog_common.wire.serving import Precision, TensorSpec
+from fog_common.wire.serving.deployment import Precision, TensorSpec
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.model_card import check_base
 from fog_learning.serving.export.comparison import compare
@@ -32,7 +32,7 @@ from fog_learning.serving.export.scale_check import batch_notes
 from fog_learning.serving.export.trial import TRIAL_ROWS, TrialSession
 from fog_learning.serving.export.writing import NO_MODULE, REAL_ROWS
 from fog_learning.serving.export_backend import ExportBackend
-from fog_learning.training.process import LearnerProcess
+from fog_learning.training.process.parent import LearnerProcess
 
 FLOWER_REMEDY: Final = 'name the model in learner.arguments: {module: "pkg.task:Net", example_input: [1, 3, 32, 32]}'
 

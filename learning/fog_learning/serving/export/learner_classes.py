@@ -8,7 +8,7 @@ from typing import Final
 
 from fog_common.disclosure import Problem, public
 from fog_common.errors import ConfigError
-from fog_common.wire.serving import TensorSpec
+from fog_common.wire.serving.deployment import TensorSpec
 
 MAX_SHOWN_NAMES: Final = 6
 

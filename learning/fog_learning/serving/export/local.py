@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from fog_common.errors import ConfigError, FogError
-from fog_common.wire.serving import Precision
+from fog_common.wire.serving.deployment import Precision
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.model_card import check_base, read_card
 from fog_learning.job.learner import LearnerSection
@@ -18,7 +18,7 @@ from fog_learning.serving.export.learner import exported_files, no_module
 from fog_learning.serving.export.writing import write
 from fog_learning.serving.results.learner import built_learner
 from fog_learning.training.learner import describe
-from fog_learning.training.project_modules import is_own_file
+from fog_learning.training.process.project_modules import is_own_file
 
 
 def export_result(path: Path, section: LearnerSection, precision: Precision) -> ExportFiles:

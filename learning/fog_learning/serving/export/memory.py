@@ -10,7 +10,7 @@ from typing import Final
 
 from onnx import GraphProto
 
-from fog_common.wire.serving import SessionMemory, Signature
+from fog_common.wire.serving.deployment import SessionMemory, Signature
 from fog_learning.serving.export.graph import all_nodes
 from fog_learning.serving.inference.checks import ITEM_BYTES
 

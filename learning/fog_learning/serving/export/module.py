@@ -16,8 +16,8 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.inputs import Inputs
-from fog_common.wire.media import NO_TOKEN
+from fog_common.wire.data.inputs import Inputs
+from fog_common.wire.data.media import NO_TOKEN
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.torch_weights import decode
 from fog_learning.job.pretrained import Pretrained

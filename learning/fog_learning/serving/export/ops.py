@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.files.store import load_file
-from fog_common.wire.serving import ExitTable
+from fog_common.wire.serving.deployment import ExitTable
 from fog_learning.core.backend import OpResult
 from fog_learning.core.evaluation_sums import EXAMPLES
 from fog_learning.core.method import EXPORTS

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 
 from fog_common.ids import Id
-from fog_common.wire.serving import Precision
+from fog_common.wire.serving.deployment import Precision
 from fog_learning.job.views import Transform, View
 from fog_learning.serving.exits.choice import LEAST_ROWS
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from onnx import GraphProto, ModelProto, NodeProto, TensorProto, helper, numpy_helper
 
 from fog_common.errors import ConfigError
-from fog_common.wire.serving import Export, ModelLabel, Signature
+from fog_common.wire.serving.deployment import Export, ModelLabel, Signature
 from fog_common.wire.text import printable
 from fog_learning.serving.export.class_output import class_output, with_first
 from fog_learning.serving.export.declarations import PREFIX, fix_input, tensor_spec

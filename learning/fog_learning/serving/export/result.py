@@ -12,9 +12,9 @@ from onnx import TensorProto
 
 from fog_common.errors import ConfigError, Refused
 from fog_common.ids import is_id
-from fog_common.wire.anomalies import ANOMALY, SCORE
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.inputs import Inputs
+from fog_common.wire.data.anomalies import ANOMALY, SCORE
+from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.tensors import Buffer
 from fog_common.wire.types import FEW, MANY
 from fog_learning.core.arrays import Array, Arrays, widened

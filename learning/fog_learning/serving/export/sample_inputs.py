@@ -7,11 +7,11 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.serving import ServedColumn, Signature
+from fog_common.wire.serving.deployment import ServedColumn, Signature
 from fog_learning.core.arrays import Array
 from fog_learning.data import Dataset
-from fog_learning.data.served_columns import column_inputs
-from fog_learning.data.views import seen
+from fog_learning.data.requests.served_columns import column_inputs
+from fog_learning.data.splits.views import seen
 from fog_learning.job.sections import JobFile
 from fog_learning.job.views import WHOLE, View
 from fog_learning.serving.export.evaluation import RawRows

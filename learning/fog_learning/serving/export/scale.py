@@ -14,9 +14,9 @@ import numpy as np
 from onnx import ModelProto, TensorProto, helper, numpy_helper
 
 from fog_common.errors import ConfigError
-from fog_common.wire.inputs import PERIODS_S, InputColumn, Inputs, Scale
+from fog_common.wire.data.inputs import PERIODS_S, InputColumn, Inputs, Scale
 from fog_learning.core.model_card import needs_float64
-from fog_learning.data.served_columns import served_columns
+from fog_learning.data.requests.served_columns import served_columns
 from fog_learning.serving.export.graph import OUTPUT, GraphWriter, rows_info
 
 WORDS: Final = "words"

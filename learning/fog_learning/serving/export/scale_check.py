@@ -7,7 +7,7 @@ from typing import Final
 import numpy as np
 
 from fog_common.errors import ConfigError
-from fog_common.wire.media import DeclaredImage, SoundInput
+from fog_common.wire.data.media import DeclaredImage, SoundInput
 from fog_learning.core.arrays import Array
 from fog_learning.serving.inference.media import unscaled_pixels
 

@@ -13,7 +13,7 @@ from fog_common.errors import ConfigError
 from fog_common.files.store import FileStore, load_file
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import files_of
-from fog_common.wire.serving import ExitHead, Export
+from fog_common.wire.serving.deployment import ExitHead, Export
 from fog_common.wire.tensors import Buffer
 from fog_common.wire.text import printable
 from fog_learning.core.model_card import read_card

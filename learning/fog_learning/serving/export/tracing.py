@@ -17,11 +17,11 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from fog_common.disclosure import Problem, public
 from fog_common.errors import ConfigError
-from fog_common.quiet import quiet_export
+from fog_common.system.quiet_exporter import quiet_export
 from fog_learning.serving.export.converted import NOT_INSTALLED, Converted
 from fog_learning.serving.export.torch_outputs import Place, lists_of_rows, named_tensors, unserved
 from fog_learning.training.learner import Arrays, Learner
-from fog_learning.training.torch_example import Forward, batch_inputs
+from fog_learning.training.torch_learner.example_input import Forward, batch_inputs
 
 TRACED_ROWS: Final = 2
 """Torch would take a batch of one row for a constant."""

@@ -13,12 +13,12 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.wire.media import DeclaredImage, ImageInput, TextInput
-from fog_common.wire.serving import Datatype, ServedColumn, Signature, TensorSpec
+from fog_common.wire.data.media import DeclaredImage, ImageInput, TextInput
+from fog_common.wire.data.windows import Windowing
+from fog_common.wire.serving.deployment import Datatype, ServedColumn, Signature, TensorSpec
 from fog_common.wire.types import MANY, Names
-from fog_common.wire.windows import Windowing
 from fog_learning.core.arrays import Array
-from fog_learning.data.served_columns import column_inputs
+from fog_learning.data.requests.served_columns import column_inputs
 from fog_learning.serving.export.class_output import class_output, with_first
 from fog_learning.serving.export.declarations import read_input
 from fog_learning.serving.export.scale import SCALE_INPUTS

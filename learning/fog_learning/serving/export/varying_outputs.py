@@ -7,7 +7,7 @@ from typing import Final
 import numpy as np
 from onnx import ModelProto, TensorProto, helper, inliner, numpy_helper
 
-from fog_common.wire.serving import LENGTH_SUFFIX
+from fog_common.wire.serving.deployment import LENGTH_SUFFIX
 from fog_learning.serving.export.graph import fed_inputs
 
 MASKS: Final = {"NonZero": 0, "Compress": 1}

@@ -14,8 +14,8 @@ import numpy as np
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
 from fog_learning.serving.export.converted import NOT_INSTALLED, Converted
-from fog_learning.training.child import as_arrays
 from fog_learning.training.learner import Arrays, Learner, whole_model
+from fog_learning.training.process.child import as_arrays
 
 NO_MODULE: Final = "the Learner has no method module(weights) that returns a model"
 REAL_ROWS: Final = "real rows of the "

@@ -7,7 +7,7 @@ from math import prod
 
 import numpy as np
 
-from fog_common.backports import assert_never
+from fog_common.compat.backports import assert_never
 from fog_learning.core.arrays import Array
 from fog_learning.models.layers import Conv, Flatten, GroupNorm, Layer, Linear, MaxPool, Relu, Shape
 from fog_learning.models.sources import JointSpec

@@ -10,7 +10,7 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.files.store import load_file
-from fog_common.wire.serving import Export, Release, StoredFile
+from fog_common.wire.serving.deployment import Export, Release, StoredFile
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.serving.inference.arrays import values_problem

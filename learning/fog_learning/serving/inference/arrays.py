@@ -8,9 +8,9 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fog_common.wire.serving import ServedColumn, Signature, TensorSpec
+from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
 from fog_common.wire.text import printable
-from fog_learning.data.served_columns import column_inputs
+from fog_learning.data.requests.served_columns import column_inputs
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.serving.inference.messages import InferTensor, packed_texts, unpacked_texts
 

@@ -8,9 +8,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fog_common.wire.serving import Datatype, Signature, TensorSpec
+from fog_common.wire.serving.deployment import Datatype, Signature, TensorSpec
 from fog_common.wire.text import printable
-from fog_learning.data.served_columns import fits
+from fog_learning.data.requests.served_columns import fits
 from fog_learning.serving.inference.messages import (
     LENGTH_BYTES,
     MAX_TENSOR_BYTES,

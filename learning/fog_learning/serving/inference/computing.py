@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fog_common.files.store import load_file
-from fog_common.wire.serving import Release, Signature
+from fog_common.wire.serving.deployment import Release, Signature
 from fog_common.wire.text import printable
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments

@@ -9,8 +9,8 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from fog_common.errors import ConfigError
-from fog_common.wire.serving import Export, TensorSpec
-from fog_common.wire.split import MOST_HOPS
+from fog_common.wire.serving.deployment import Export, TensorSpec
+from fog_common.wire.serving.split import MOST_HOPS
 from fog_common.wire.types import Ratio, Word, Words
 from fog_learning.core.costs.cut_codecs import ROUNDED_BYTES, SCALE_BYTES, CutCodec, check_cut_codec, coded_row_bytes
 from fog_learning.serving.inference.checks import ITEM_BYTES, has_free_axes

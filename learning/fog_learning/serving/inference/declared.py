@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from fog_common.config import convert
 from fog_common.errors import ConfigError
-from fog_common.wire.media import DeclaredImage, Fit, Resample, SampleCount, SampleRate, Side, SoundInput
-from fog_common.wire.serving import TensorSpec
+from fog_common.wire.data.media import DeclaredImage, Fit, Resample, SampleCount, SampleRate, Side, SoundInput
+from fog_common.wire.serving.deployment import TensorSpec
 from fog_common.wire.types import Finite
 
 PIXELS: Final = (0.0, 255.0)

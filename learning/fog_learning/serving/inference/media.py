@@ -9,10 +9,10 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fog_common.wire.media import DeclaredImage
-from fog_common.wire.serving import Signature
+from fog_common.wire.data.media import DeclaredImage
+from fog_common.wire.serving.deployment import Signature
 from fog_learning.data.errors import DataError
-from fog_learning.data.pixels import BadImage, decoded
+from fog_learning.data.images.pixels import BadImage, decoded
 from fog_learning.data.sound import BadSound, decoded_sound
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.serving.inference.checks import DTYPES
@@ -20,7 +20,7 @@ from fog_learning.serving.inference.messages import InferTensor, unpacked_bytes,
 
 FORMATS: Final = ("JPEG", "PNG")
 MOST_PIXELS: Final = 25_000_000
-"""As in fog_learning.data.pixels. Decoding takes 4 bytes for each."""
+"""As in fog_learning.data.images.pixels. Decoding takes 4 bytes for each."""
 MAX_SOUND_BYTES: Final = 1 << 30
 """Of a file that a client reads."""
 

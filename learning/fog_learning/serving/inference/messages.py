@@ -12,7 +12,7 @@ import msgspec
 from blake3 import blake3
 from msgspec import Meta, Struct
 
-from fog_common.wire.serving import Datatype
+from fog_common.wire.serving.deployment import Datatype
 from fog_common.wire.types import FEW, Amount, Dims, HashOrNone, Text, Whole, Word, Words
 
 LENGTH_BYTES: Final = 4

@@ -14,8 +14,8 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 
 from fog_common.runtime.machine import Frequent
-from fog_common.wire.serving import TensorSpec
-from fog_common.wire.split import ChainKeys
+from fog_common.wire.serving.deployment import TensorSpec
+from fog_common.wire.serving.split import ChainKeys
 from fog_common.wire.types import Text, Whole
 from fog_learning.core.costs.cut_codecs import CutCodec
 from fog_learning.serving.inference.cutting import Coding, row_bytes

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from fog_common.errors import OpError
-from fog_common.wire.serving import Export, Release, Signature, StoredFile, TensorSpec
+from fog_common.wire.serving.deployment import Export, Release, Signature, StoredFile, TensorSpec
 from fog_learning.compression.codecs.activations import decode_rows, encode_rows, half_rows, ranged_rows, unranged_rows
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 from fog_learning.serving.exits.confidence import confidence
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.serving.inference.cutting import tensor_before

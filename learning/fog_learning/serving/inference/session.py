@@ -10,8 +10,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fog_common.errors import OpError
-from fog_common.wire.serving import Release
-from fog_learning.data.served_columns import fits
+from fog_common.wire.serving.deployment import Release
+from fog_learning.data.requests.served_columns import fits
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.serving.inference.arrays import holds_nan, tensor_array
 from fog_learning.serving.inference.checks import DTYPES, ITEM_BYTES, is_media

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any
 
 from fog_common.wire.text import printable
-from fog_learning.training import pipe
+from fog_learning.training.process import pipe
 
 
 def serve(open_session: Callable[[bytes, str, int], Any]) -> None:

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from fog_common.wire.serving import ACCELERATORS, Export, ProviderState
+from fog_common.wire.serving.deployment import ACCELERATORS, Export, ProviderState
 from fog_common.wire.text import printable
 from fog_learning.serving.inference.session import Feed, Runnable, Terminable
 from fog_learning.serving.providers.comparison import Outputs, disagreement

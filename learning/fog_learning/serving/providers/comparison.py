@@ -8,7 +8,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fog_common.wire.serving import Export, Precision, Signature
+from fog_common.wire.serving.deployment import Export, Precision, Signature
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.serving.inference.session import Feed
 

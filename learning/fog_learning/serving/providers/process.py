@@ -19,11 +19,11 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from fog_common.errors import OpError
-from fog_common.program import child, tether
-from fog_common.program.child import resident_bytes
+from fog_common.system import child_process, tether
+from fog_common.system.child_process import resident_bytes
 from fog_learning.serving.inference.session import Feed
 from fog_learning.serving.providers.comparison import Outputs
-from fog_learning.training import pipe
+from fog_learning.training.process import pipe
 
 POLL_S: Final = 0.02
 """Seconds between two questions whether a run is still awaited."""
@@ -104,7 +104,7 @@ class ProviderProcess:
         """Ends the turn."""
         try:
             values, groups = pipe.receive(self._socket)
-            child.add_cpu(values["cpu_s"] - self._cpu_s)
+            child_process.add_cpu(values["cpu_s"] - self._cpu_s)
             self._cpu_s = values["cpu_s"]
         except (EOFError, OSError):
             self._hung_up.set()
@@ -129,7 +129,7 @@ class ProviderProcess:
         process = None
         try:
             with self._theirs:
-                process = subprocess.Popen(command, stdin=null, stdout=null, stderr=null, env=child.environment(), pass_fds=(fd,))
+                process = subprocess.Popen(command, stdin=null, stdout=null, stderr=null, env=child_process.environment(), pass_fds=(fd,))
         except OSError as error:
             self.why = f"its process cannot start: {error.strerror or error}"
         else:

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Sequence
 from typing import Final
 
-from fog_common.wire.serving import Export, Signature, StoredFile, TensorSpec
+from fog_common.wire.serving.deployment import Export, Signature, StoredFile, TensorSpec
 from fog_learning.serving.onnx_backend import CpuGraph, built_providers, runtime_session
 from fog_learning.serving.providers.choice import Providers, Source, candidates
 from fog_learning.serving.providers.process import Limits, ProviderProcess

@@ -11,8 +11,8 @@ from typing import Any, Final
 import torch
 
 from fog_common.errors import ConfigError
-from fog_common.wire.media import DeclaredImage
-from fog_common.wire.serving import Datatype, Signature, TensorSpec
+from fog_common.wire.data.media import DeclaredImage
+from fog_common.wire.serving.deployment import Datatype, Signature, TensorSpec
 from fog_learning.serving.inference.declared import declared_input, plain
 from fog_learning.serving.inference.media import file_rows
 from fog_learning.training.learner import Learner

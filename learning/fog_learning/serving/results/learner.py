@@ -23,9 +23,9 @@ from fog_learning.core.model_card import check_base
 from fog_learning.job.learner import LearnerSection
 from fog_learning.job.registered import card_learner
 from fog_learning.models import is_allowed
-from fog_learning.training.child import Mistake, build_learner
 from fog_learning.training.learner import Context, Learner, describe, whole_model
-from fog_learning.training.project_modules import is_own_file
+from fog_learning.training.process.child import Mistake, build_learner
+from fog_learning.training.process.project_modules import is_own_file
 
 
 class _LocalContext(Context):
@@ -111,7 +111,7 @@ def built_learner(
 
 
 def _flower_factory(section: LearnerSection, project: Path | None) -> Callable[..., Any]:
-    from fog_learning.training.flower import FlowerLearner
+    from fog_learning.training.flower.client import FlowerLearner
 
     module, _, name = section.flower.partition(":")
     client = getattr(importlib.import_module(module), name)

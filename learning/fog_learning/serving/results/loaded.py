@@ -12,10 +12,10 @@ from msgspec import UNSET
 from torch import Tensor, nn
 
 from fog_common.errors import ConfigError, Refused, WireError
-from fog_common.program.sizes import read_at_most
+from fog_common.system.bounded_reads import read_at_most
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.inputs import InputColumn, Inputs
-from fog_common.wire.modules import ShippedModule
+from fog_common.wire.data.inputs import InputColumn, Inputs
+from fog_common.wire.files.modules import ShippedModule
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.model_card import (
     ON_NODES,
@@ -32,8 +32,8 @@ from fog_learning.core.model_card import (
     source_inputs,
 )
 from fog_learning.core.torch_weights import Weights, as_arrays, as_weights, decode
-from fog_learning.data.dataframes import encoded_columns
-from fog_learning.data.pixels import BadImage, decoded
+from fog_learning.data.images.pixels import BadImage, decoded
+from fog_learning.data.requests.dataframes import encoded_columns
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.weights import local_name

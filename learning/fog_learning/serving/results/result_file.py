@@ -13,13 +13,13 @@ from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.buffers import content_digest, map_file
+from fog_common.compat.formats import check_json_format
 from fog_common.errors import ConfigError, WireError
-from fog_common.formats import check_json_format
 from fog_common.ids import is_id
-from fog_common.program.sizes import check_size
+from fog_common.system.bounded_reads import check_size
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import ModelCard, Version1Data
-from fog_common.wire.inputs import Inputs
+from fog_common.wire.data.inputs import Inputs
 from fog_learning.core import model_card_v1
 from fog_learning.core.model_card import check_mark, no_model, no_scale, stored_card, tensor_shapes
 from fog_learning.data.known import known

@@ -11,9 +11,9 @@ import msgspec
 from msgspec import Struct
 
 from fog_common.buffers import map_file, pieces
+from fog_common.compat.formats import FormatError
 from fog_common.errors import ConfigError, FogError
-from fog_common.formats import FormatError
-from fog_common.program.sizes import check_size
+from fog_common.system.bounded_reads import check_size
 from fog_common.wire import tensors
 from fog_learning.core.arrays import Arrays, narrowed, widened
 from fog_learning.core.model_card import check_mark

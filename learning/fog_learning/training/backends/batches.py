@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fog_learning.data.streams import stream
+from fog_learning.data.random_streams import stream
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.device import Device
 from fog_learning.training.backends.row_sources import Examples, Index, RowSource, Takeable

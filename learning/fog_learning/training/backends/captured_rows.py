@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 
 from fog_common.disclosure import public
-from fog_common.wire.inputs import InputColumn, Inputs, Scale
+from fog_common.wire.data.inputs import InputColumn, Inputs, Scale
 from fog_learning.data import NoData
 from fog_learning.data.base import DataError, Dataset
-from fog_learning.data.served_columns import some_names
+from fog_learning.data.requests.served_columns import some_names
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.sections import Data, JobFile

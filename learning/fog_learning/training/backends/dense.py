@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from fog_common.program.heap import MAPPED_BYTES, recycle
+from fog_common.system.heap import MAPPED_BYTES, recycle
 
 _MEAN: Final = 1
 _IGNORED: Final = -100

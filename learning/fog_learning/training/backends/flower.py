@@ -9,7 +9,7 @@ from msgspec import UNSET, UnsetType
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError, OpError
-from fog_common.wire.inputs import FlowerStrategy
+from fog_common.wire.data.inputs import FlowerStrategy
 from fog_learning.core.flower_app import ServerSide, read_server_side, server_warnings
 from fog_learning.job.sections import JobFile
 
@@ -31,7 +31,7 @@ class FlowerServer:
         if self._found is not None or self._job.learner is UNSET or not self._job.learner.flower:
             return
         client = self._job.learner.flower.partition(":")[0]
-        answer, _ = call("function", {"arrays": {}}, function="fog_learning.training.flower:server_side", arguments={"client": client})
+        answer, _ = call("function", {"arrays": {}}, function="fog_learning.training.flower.client:server_side", arguments={"client": client})
         try:
             self._found = read_server_side(self._job, answer["value"], nodes)
         except ConfigError as error:

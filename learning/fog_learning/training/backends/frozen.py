@@ -14,7 +14,7 @@ import numpy as np
 from blake3 import blake3
 from msgspec import UNSET, UnsetType
 
-from fog_common.wire.inputs import Inputs
+from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.arrays import TYPE_NAMES, Arrays
 from fog_learning.core.registry import method_of, plan_of

@@ -17,8 +17,8 @@ from fog_common.disclosure import framed, problem_of, public
 from fog_common.errors import FogError, OpError
 from fog_common.telemetry.speed import Speed
 from fog_common.wire import tensors
-from fog_common.wire.findings import BlockReport, ClassSet
-from fog_common.wire.inputs import ExampleSet, Inputs, LearnerCosts, SharedWeights
+from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
+from fog_common.wire.data.inputs import ExampleSet, Inputs, LearnerCosts, SharedWeights
 from fog_common.wire.text import listed
 from fog_learning.core.array_backend import run_plain
 from fog_learning.core.arrays import ARRAY_TYPES, TYPE_NAMES, Arrays
@@ -33,9 +33,9 @@ from fog_learning.strategies.fedavg import on_grid
 from fog_learning.strategies.validation import is_finite, require_fit
 from fog_learning.training.backends.base_weights import load_weights
 from fog_learning.training.backends.flower import FlowerServer
-from fog_learning.training.child import GROWING
-from fog_learning.training.export_trial import export_warnings
-from fog_learning.training.process import LearnerProcess
+from fog_learning.training.process.child import GROWING
+from fog_learning.training.process.export_trial import export_warnings
+from fog_learning.training.process.parent import LearnerProcess
 
 TRIAL_S: Final = 10.0
 """The preflight interrupts a training or an evaluation that takes longer."""

@@ -11,12 +11,12 @@ from torch import Tensor, nn
 
 from fog_common.buffers import is_large, note_read
 from fog_common.errors import OpError
-from fog_common.program.heap import recycle, return_freed_memory
-from fog_common.wire.inputs import Inputs
+from fog_common.system.heap import recycle, return_freed_memory
+from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.arrays import ARRAY_TYPES, Arrays
 from fog_learning.core.torch_weights import NAMES, Weights, as_arrays, as_weights
-from fog_learning.data.columns import is_widened
-from fog_learning.data.streams import stream
+from fog_learning.data.random_streams import stream
+from fog_learning.data.tables.columns import is_widened
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 from fog_learning.models.build import build

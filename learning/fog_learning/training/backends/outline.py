@@ -7,15 +7,15 @@ from typing import Final
 
 from msgspec import UNSET
 
-from fog_common.wire.inputs import Inputs
+from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.method import ModelFacts
 from fog_learning.core.registry import method_of, plan_of
 from fog_learning.data import Columns, Dataset
-from fog_learning.data.columns import is_widened, model_for
-from fog_learning.data.exit_holdout import exit_split
 from fog_learning.data.known import known_shape
 from fog_learning.data.private import with_given_classes
-from fog_learning.data.public import set_aside, with_named
+from fog_learning.data.splits.exit_holdout import exit_split
+from fog_learning.data.splits.public import set_aside, with_named
+from fog_learning.data.tables.columns import is_widened, model_for
 from fog_learning.job.images import ImageSection
 from fog_learning.job.sections import Data, JobFile
 from fog_learning.job.table_format import TableFormat

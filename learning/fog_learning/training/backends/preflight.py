@@ -18,10 +18,10 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from fog_common.buffers import is_large
 from fog_common.disclosure import Problem, framed, problem_of, public
 from fog_common.errors import ConfigError, FogError
-from fog_common.program.heap import release_spare
 from fog_common.sealing.vocabulary import with_words, words_of
-from fog_common.wire.findings import BlockReport, ClassSet
-from fog_common.wire.inputs import MOST_COUNTED, ExampleSet
+from fog_common.system.heap import release_spare
+from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
+from fog_common.wire.data.inputs import MOST_COUNTED, ExampleSet
 from fog_common.wire.tensors import layout
 from fog_learning.core.job_checks.privacy import MEASURED_SCALE
 from fog_learning.core.job_reader import shape_unsaid
@@ -30,10 +30,10 @@ from fog_learning.core.op import function_of
 from fog_learning.core.registry import method_of, plan_of
 from fog_learning.core.torch_weights import NAMES
 from fog_learning.data import DataError, Dataset, NoData
-from fog_learning.data.columns import UNSCALED, too_many_words
-from fog_learning.data.label_warnings import likely_mistakes
 from fog_learning.data.lazy import blocks
-from fog_learning.data.public import public_digest
+from fog_learning.data.splits.public import public_digest
+from fog_learning.data.tables.columns import UNSCALED, too_many_words
+from fog_learning.data.tables.label_warnings import likely_mistakes
 from fog_learning.job.sections import Data, GivenScale, JobFile
 from fog_learning.job.views import unequal
 from fog_learning.models import is_own
@@ -212,7 +212,7 @@ def _model(backend: TensorBackend, found: Findings, alone: bool, idle: bool) -> 
 
 
 def _private_model(backend: TensorBackend) -> list[str]:
-    from fog_learning.training.dp_sgd import refuse_batch_norm, require_opacus
+    from fog_learning.training.dp.sgd import refuse_batch_norm, require_opacus
 
     if backend.job.privacy.per_row:
         require_opacus()

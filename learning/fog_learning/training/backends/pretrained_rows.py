@@ -10,13 +10,13 @@ import numpy as np
 from msgspec.structs import replace as replace_keys
 
 from fog_common.disclosure import public
-from fog_common.wire.media import ImageInput, TextInput
+from fog_common.wire.data.media import ImageInput, TextInput
 from fog_learning.data import Columns, DataError, Dataset
-from fog_learning.data.choice import listed
+from fog_learning.data.images.pixels import fitted
 from fog_learning.data.lazy import lazy_rows
-from fog_learning.data.pixels import fitted
 from fog_learning.data.scaling import AS_STORED
-from fog_learning.data.tables import kinds_note
+from fog_learning.data.tables.column_roles import listed
+from fog_learning.data.tables.dataset import kinds_note
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.job.pretrained import Pretrained
 from fog_learning.models.pretrained.base_file import find_base, read_description

@@ -14,15 +14,15 @@ from torch import Tensor
 
 from fog_common.disclosure import public
 from fog_common.errors import OpError
-from fog_common.wire.inputs import ExampleSet, InputColumn, Inputs, Scale
+from fog_common.wire.data.inputs import ExampleSet, InputColumn, Inputs, Scale
 from fog_learning.data import DataError, Dataset, partition
-from fog_learning.data.by_time import slot_by_time
-from fog_learning.data.encoding import encoded_rows, trial_rows
 from fog_learning.data.lazy import LazyRows, blocks, by_index, joined_rows
 from fog_learning.data.moments import examples_of
+from fog_learning.data.random_streams import stream
 from fog_learning.data.scaling import inputs_of, own_scale
-from fog_learning.data.streams import stream
-from fog_learning.data.views import seen
+from fog_learning.data.series.holdout import slot_by_time
+from fog_learning.data.splits.views import seen
+from fog_learning.data.tables.encoding import encoded_rows, trial_rows
 from fog_learning.job.sections import JobFile
 from fog_learning.job.views import unequal
 from fog_learning.models.layers import Shape

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 from msgspec.structs import replace
 from torch import Tensor
 
-from fog_common.wire.inputs import Inputs
+from fog_common.wire.data.inputs import Inputs
 from fog_learning.data import Dataset
 from fog_learning.job.sections import Data, JobFile
 from fog_learning.models.layers import Shape

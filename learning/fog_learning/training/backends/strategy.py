@@ -14,8 +14,8 @@ from msgspec import UNSET
 from fog_common.config import suggest
 from fog_common.disclosure import problem_of
 from fog_common.errors import FogError, OpError, Refused
-from fog_common.wire.inputs import Inputs
-from fog_common.wire.projects import STRATEGY_BARRED
+from fog_common.wire.data.inputs import Inputs
+from fog_common.wire.files.projects import STRATEGY_BARRED
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.arrays import Arrays as Stored
 from fog_learning.core.backend import Backend, OpResult
@@ -25,9 +25,9 @@ from fog_learning.job.sections import JobFile
 from fog_learning.models import is_allowed
 from fog_learning.strategies import custom
 from fog_learning.strategies.base import Arrays, Strategy, Updates
-from fog_learning.training.pipe import Message
-from fog_learning.training.process import CodeProcess
-from fog_learning.training.strategy_child import GROUP
+from fog_learning.training.process.parent import CodeProcess
+from fog_learning.training.process.pipe import Message
+from fog_learning.training.process.strategy_child import GROUP
 
 TRIAL_UPDATES: Final = 32
 """The preflight makes up one update for each slot, but no more than this."""

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from fog_common.errors import OpError
 from fog_common.telemetry.speed import Speed
-from fog_common.wire.findings import BlockReport, ClassSet
-from fog_common.wire.inputs import ExampleSet, Inputs
+from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
+from fog_common.wire.data.inputs import ExampleSet, Inputs
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.arrays import ARRAY_TYPES, Arrays
 from fog_learning.core.backend import OpResult

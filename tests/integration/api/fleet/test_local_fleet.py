@@ -82,7 +82,7 @@ def test_too_few_files_for_the_fleet_are_told_with_the_numbers(monkeypatch: pyte
 
 
 def test_a_folder_whose_name_no_message_can_carry_is_refused(tmp_path: Path) -> None:
-    from fog_agent.config import AgentConfig, datasets, state_dir
+    from fog_agent.shared.config import AgentConfig, datasets, state_dir
 
     odd = os.fsdecode(os.fsencode(tmp_path) + b"/caf\xe9")
     with pytest.raises(ConfigError, match=r"^state_dir: the name '.*/caf\\xe9' is not UTF-8"):

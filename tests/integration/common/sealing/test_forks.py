@@ -10,7 +10,7 @@ import pytest
 
 FORKS = """
 import os
-from fog_common.sealing.primitives import PRIMITIVES
+from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.sealing.sealer import Sealer, job_key
 key = job_key(PRIMITIVES, bytes(32))
 for _ in range(3):

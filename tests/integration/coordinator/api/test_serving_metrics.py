@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from fog_common.telemetry.exposition import render
 from fog_common.telemetry.metrics import SERVING, Samples, parts
-from fog_common.wire.monitoring import CaptureState, DriftState, MonitorState
-from fog_coordinator.api.exporter import Exporter
-from fog_coordinator.serving.reports import serving_state
+from fog_common.wire.serving.monitoring import CaptureState, DriftState, MonitorState
+from fog_coordinator.api.prometheus import Exporter
+from fog_coordinator.state.serving.reports import serving_state
 from fog_learning.serving.inference.messages import InferRequest
 from support.panels import DEPLOY, queries
 from support.prometheus import promtool
@@ -25,7 +25,7 @@ def scrape(world: RolloutWorld) -> Samples:
     world.core.keep()
     monitor = MonitorState(DriftState("steady"), CaptureState(judged=1, accuracy=1.0))  # only live workers have one
     with mock.patch(
-        "fog_coordinator.api.exporter.serving_state", lambda *given: (state := serving_state(*given)) and replace(state, monitor=monitor)
+        "fog_coordinator.api.prometheus.serving_state", lambda *given: (state := serving_state(*given)) and replace(state, monitor=monitor)
     ):
         return Exporter(world.core).collect(world.kernel.now, connected=True, rejected={})
 

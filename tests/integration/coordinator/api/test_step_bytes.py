@@ -8,8 +8,8 @@ import pytest
 
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.jobs import JobStatus
+from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.api.states import FINISHED
-from fog_common.wire.api.verbs import ReadJob
 from fog_learning.core.costs import traffic
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import resolve_method

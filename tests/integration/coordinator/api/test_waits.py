@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from fog_sim.campaign import chaos
+from fog_lab.campaigns import chaos
 from fog_sim.costs import standin_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation

@@ -13,8 +13,8 @@ import pytest
 
 from fog_common.files.folder import FileFolder
 from fog_common.files.store import load_file
-from fog_coordinator.models.checks import CheckOutcome
-from fog_coordinator.shell.checker import Checker
+from fog_coordinator.registry.check_queue import CheckOutcome
+from fog_coordinator.shell.model_checker import Checker
 from fog_coordinator.state.effects import CheckModel
 from support.exported import small_export, small_result
 
@@ -62,7 +62,7 @@ def test_weights_that_have_changed_on_the_disk_are_not_exported(tmp_path: Path):
 def test_the_child_dies_with_its_parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "onnx.py").write_text("import os, time; os.write(2, b'working\\n'); time.sleep(100)")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    program = "from fog_coordinator.shell.checker import *; Checker(Path(), print).run(CheckModel('m', 0, FileFolder.under(Path()).put(b'x')))"
+    program = "from fog_coordinator.shell.model_checker import *; Checker(Path(), print).run(CheckModel('m', 0, FileFolder.under(Path()).put(b'x')))"
     with subprocess.Popen([sys.executable, "-c", program], cwd=tmp_path, stderr=subprocess.PIPE) as parent:
         assert parent.stderr.readline() == b"working\n"
         parent.kill()

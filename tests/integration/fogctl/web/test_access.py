@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_coordinator.state.operators import Operators
+from fog_coordinator.security.operators import Operators
 from fog_sim.coordinator import USER
 from fogctl.web.access import read_token
 from fogctl.web.operations import OPERATIONS, WITHHELD, About

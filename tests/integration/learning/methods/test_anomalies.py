@@ -16,7 +16,7 @@ import torch
 import foglearn
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
-from fog_common.wire.anomalies import Threshold
+from fog_common.wire.data.anomalies import Threshold
 from fog_learning.core.model_card import read_card
 from fog_learning.data import Columns, load_dataset
 from fog_learning.serving.export.ops import convert_model

@@ -7,11 +7,11 @@ from typing import Any, Final
 import numpy as np
 import pytest
 
-from fog_common.facts import NodeLink
+from fog_common.wire.facts import NodeLink
+from fog_lab.papers.stage import Finished, Stage, StageTask, star
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import Costs, OpenBackend, model_costs
-from fog_sim.experiments.stage import Finished, Stage, StageTask, star
 from fog_sim.links import LinkModel
 from support.few import few
 

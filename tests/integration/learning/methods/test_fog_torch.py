@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 
+from fog_lab.papers.stage import Stage, StageTask, star
 from fog_learning.core.backend import OpResult
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.torch_weights import Weights
@@ -18,7 +19,6 @@ from fog_learning.protocols.tree.graphs import metropolis, ring
 from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import Costs, model_costs
 from fog_sim.exact import ExactBackend
-from fog_sim.experiments.stage import Stage, StageTask, star
 from support.few import few
 from support.mixing import transfer
 

@@ -16,7 +16,7 @@ import fog_learning
 from fog_common.errors import ConfigError
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD
-from fog_coordinator.models.card import card
+from fog_coordinator.registry.model_card import card
 from fog_learning.core.evaluation_sums import pooled, rated_numbers
 from fog_learning.core.job_reader import job_from, load_job
 from fog_learning.data import Columns, load_dataset

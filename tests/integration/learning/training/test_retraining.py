@@ -10,10 +10,10 @@ import psutil
 import pytest
 from bench.cluster.engines import wait_until
 
-from fog_agent.policy import Policy
+from fog_agent.shared.policy import Policy
 from fog_common.privacy.budget import PrivacyBudget
-from fog_common.wire.inputs import Inputs
-from fog_common.wire.messages import DesiredJob
+from fog_common.wire.control.messages import DesiredJob
+from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.job_reader import job_from
 from fog_learning.job.learner import LearnerSection
@@ -21,7 +21,7 @@ from fog_learning.training.backends.learner import LearnerBackend
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.training.captured import CAPTURED, write_captured
 from fog_learning.training.pacing import Pacer
-from fog_learning.training.process import LearnerProcess
+from fog_learning.training.process.parent import LearnerProcess
 
 RETRAIN = {"name": "m", "method": {"name": "fedavg"}, "retrain": {"model": "m:1"}}
 

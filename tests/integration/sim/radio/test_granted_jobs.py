@@ -9,14 +9,14 @@ import torch
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
+from fog_lab.campaigns import chaos
+from fog_lab.campaigns.granted import over_budget
+from fog_lab.papers.base import ExperimentSettings
+from fog_lab.papers.wireless import scheduling
 from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import job_spec
 from fog_learning.training.backends.torch import TorchBackend
-from fog_sim.campaign import chaos
-from fog_sim.campaign.granted import over_budget
 from fog_sim.costs import OpenBackend, standin_backend, torch_backend
-from fog_sim.experiments import wireless_scheduling
-from fog_sim.experiments.base import ExperimentSettings
 from fog_sim.faults import Schedule
 from fog_sim.links import CellModel, Fleet, NodeModel, SchedulerModel, Station
 from fog_sim.radio.station import BaseStation
@@ -131,8 +131,8 @@ def test_the_books_find_a_garbled_update_that_counts(monkeypatch: pytest.MonkeyP
 
 
 def test_the_experiment_compares_with_the_published_figures(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(wireless_scheduling, "SPEEDS", {"moving": 15.0})
-    study = wireless_scheduling.CellStudy(data="digits", nodes=4, rows=200, hidden=16, blocks=2, rounds=2, time_s=0.06, total_s=0.3)
-    outcome = wireless_scheduling.run(ExperimentSettings(seeds=1), study)
+    monkeypatch.setattr(scheduling, "SPEEDS", {"moving": 15.0})
+    study = scheduling.CellStudy(data="digits", nodes=4, rows=200, hidden=16, blocks=2, rounds=2, time_s=0.06, total_s=0.3)
+    outcome = scheduling.run(ExperimentSettings(seeds=1), study)
     assert [row.paper for row in outcome.rows if row.paper] == [10.0, 16.0, 10.0, 16.0, 56.0, 3.0]
     assert len(outcome.findings) == len(outcome.rows) and [len(table.rows) for table in outcome.tables] == [10, 4]

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from fog_common.errors import ConfigError, JobFailed
-from fog_sim.experiments.base import ExperimentSettings
+from fog_lab.papers.base import ExperimentSettings
 from fog_sim.runs import store
 from fog_sim.runs.call import identity
 from fog_sim.runs.pool import RunPool
@@ -126,8 +126,8 @@ def test_runs_go_side_by_side_and_a_stop_ends_them():
 
 @pytest.mark.slow
 def test_training_in_other_processes_gives_the_same_report():
-    from fog_sim.experiments import fcddt_table2
+    from fog_lab.papers.fcddt import table2
 
-    run = partial(fcddt_table2.run, data="digits", steps=10, models=("MLP",))
+    run = partial(table2.run, data="digits", steps=10, models=("MLP",))
     with closing(RunPool(2)) as pool:
         assert run(ExperimentSettings(seeds=2, runner=Runner(pool=pool))) == run(ExperimentSettings(seeds=2))

@@ -11,14 +11,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.worker import pipe, threads
-from fog_agent.worker.frames import Assign, Stop, WorkerSetup
+from fog_agent.shared import pipe
+from fog_agent.shared.frames import Assign, Stop, WorkerSetup
+from fog_agent.worker import threads
 from fog_common.bus.base import BrokerConfig, LinkStats, Received
 from fog_common.files.folder import FileFolder
-from fog_common.wire.devices import DeviceTable
-from fog_common.wire.serving import Deployment, Export, Release
+from fog_common.wire.serving.deployment import Deployment, Export, Release
+from fog_common.wire.serving.devices import DeviceTable
+from fog_lab.testbed.standins.sessions import StandinSessions
 from fog_learning.serving.inference.session import ModelSession
-from fog_sim.standins.sessions import StandinSessions
 from support.entry import SIGNATURE, HandWorker, desired, request
 
 LIMIT_S = 60.0

@@ -15,13 +15,14 @@ from msgspec.structs import replace
 
 from fog_agent.worker.checkpoint_queue import RETRY_S, CheckpointQueue
 from fog_agent.worker.checkpoint_store import OWN_BYTES, CheckpointStore, CheckpointThread, Saved, SaveRefused, SaveUnfit
+from fog_common.compat.formats import FormatError
 from fog_common.errors import WireError
-from fog_common.formats import FormatError
-from fog_common.runtime import checkpoints, delta_replicas
-from fog_common.runtime.checkpoint_index import CheckpointIndex, kept
-from fog_common.runtime.checkpoints import Codebook, Program, Record
+from fog_common.runtime.checkpoints import record as checkpoints
+from fog_common.runtime.checkpoints.index import CheckpointIndex, kept
+from fog_common.runtime.checkpoints.record import Codebook, Program, Record
 from fog_common.runtime.effects import Persist
 from fog_common.runtime.machine import Blob, Machine
+from fog_common.runtime.replicas import deltas
 from fog_sim.disk import JobDisk
 from support.few import few
 
@@ -229,4 +230,4 @@ def test_a_checkpoint_names_its_version_and_a_replica_of_a_newer_one_is_refused(
 
 def test_a_node_that_drops_the_version_from_its_replica_still_reads_the_next_difference():
     base, copy = (replace(record("server", label, ())[0], lean=b"", format=3) for label in (1, 2))
-    assert delta_replicas.unpacked(delta_replicas.letter_of(copy, base)[0], replace(base, format=0)) == copy
+    assert deltas.unpacked(deltas.letter_of(copy, base)[0], replace(base, format=0)) == copy

@@ -8,28 +8,28 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from fog_agent.shared.frames import State, WorkerSetup
 from fog_agent.worker import core as rules
 from fog_agent.worker import hosting
 from fog_agent.worker.checkpoint_queue import RETRY_S
 from fog_agent.worker.core import WorkerCore
 from fog_agent.worker.effects import Connect, Effect, Note, Prepare, Reslot, Subscribe, Trace
-from fog_agent.worker.frames import State, WorkerSetup
 from fog_agent.worker.hosting import Prepared
 from fog_common.bus.base import BrokerConfig, Connected, Denied, Disconnected, Received
 from fog_common.errors import OpError
-from fog_common.runtime.checkpoint_index import CheckpointIndex
-from fog_common.runtime.checkpoints import Record
+from fog_common.runtime.checkpoints.index import CheckpointIndex
+from fog_common.runtime.checkpoints.record import Record
 from fog_common.runtime.effects import Compute, Persist
 from fog_common.runtime.machine import Peer
 from fog_common.wire import topics
-from fog_common.wire.findings import ClassSet
-from fog_common.wire.inputs import ExampleSet
-from fog_common.wire.messages import DesiredJob, Placement, WorkerState
+from fog_common.wire.control.messages import DesiredJob, Placement, WorkerState
+from fog_common.wire.control.preflight_findings import ClassSet
+from fog_common.wire.data.inputs import ExampleSet
+from fog_lab.campaigns import chaos
+from fog_lab.testbed.standins.integers import StandinBackend
 from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile
-from fog_sim.campaign import chaos
 from fog_sim.disk import JobDisk
-from fog_sim.standins.integers import StandinBackend
 
 JOB = job_from({**chaos.JOB, "evaluation": {"where": "none"}}, "job")
 TRAINER = topics.CAST.at(fleet="main", scope="all", group="j~trainer", sender="node-1", kind="bulk~j")

@@ -10,8 +10,8 @@ import pytest
 from blake3 import blake3
 
 from fog_agent.worker.checkpoint_store import CheckpointStore
-from fog_agent.worker.folder import SPARES, DurableFolder
-from fog_common.runtime.checkpoints import Record
+from fog_agent.worker.durable_folder import SPARES, DurableFolder
+from fog_common.runtime.checkpoints.record import Record
 from fog_common.runtime.machine import Blob
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from fog_agent.worker.checkpoint_store import CheckpointStore
 from fog_common.errors import WireError
-from fog_common.runtime.task_log import TaskLog
+from fog_common.runtime.checkpoints.task_log import TaskLog
 from fog_sim.disk import SimDisk
 
 

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 import pytest
 
+from fog_agent.shared.frames import WorkerSetup
 from fog_agent.worker import hosting
-from fog_agent.worker.frames import WorkerSetup
 from fog_agent.worker.opqueue import OpDone
 from fog_agent.worker.threads import Worker
 from fog_common.bus.base import BrokerConfig, Denied

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fog_agent.check import energy_source, sampled
-from fog_agent.config import load_config
-from fog_agent.node import probes
+from fog_agent.commands.check import energy_source, sampled
+from fog_agent.shared import hardware_probes
+from fog_agent.shared.config import load_config
 from fog_common.energy.battery import Battery
 from fog_common.energy.ina3221 import Ina3221
 from fog_common.energy.meter import Meter
@@ -23,7 +23,7 @@ from fog_common.energy.rapl import Rapl
 from fog_common.energy.reader import Integral, NoReading
 from fog_common.energy.sensors import SENSORS, Search
 from fog_common.errors import ConfigError
-from fog_common.program.errand import STUCK_S
+from fog_common.system.guarded_calls import STUCK_S
 from support.boards import VCGENCMD, battery_tree, jetson_tree, rapl_tree, tree
 
 CONFIG = EnergyConfig()
@@ -180,7 +180,7 @@ def test_the_battery_of_a_mouse_is_not_the_nodes(tmp_path):
         tmp_path,
         **{"sys/class/power_supply/hid/type": "Battery", "sys/class/power_supply/hid/scope": "Device", "sys/class/power_supply/hid/energy_now": "5"},
     )
-    assert Battery.found(CONFIG, tmp_path) is None and probes.battery_level(tmp_path) is None
+    assert Battery.found(CONFIG, tmp_path) is None and hardware_probes.battery_level(tmp_path) is None
 
 
 @pytest.mark.thorough
@@ -282,7 +282,7 @@ def test_a_row_is_all_that_a_new_sensor_needs(tmp_path, monkeypatch):
     assert meter.sample(10.0, 5.0) == {"measured": 3.0} and meter.watts == pytest.approx(0.3)
     assert meter.source == "measured toy" and meter.period_s == 7.0
     assert checked(config, tmp_path) == "measured toy"  # fog-agent check
-    assert probes.profile(config, tmp_path, (), meter.source).energy_source == "measured toy"
+    assert hardware_probes.profile(config, tmp_path, (), meter.source).energy_source == "measured toy"
     assert Meter(EnergyConfig(), tmp_path).source == "measured toy"
 
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fog_common.errors import WireError
-from fog_common.runtime.closed_rounds import FAN, LAG, PAGE, REPORT_BYTES, REPORT_ROUNDS, ClosedRounds
+from fog_common.runtime.checkpoints.closed_rounds import FAN, LAG, PAGE, REPORT_BYTES, REPORT_ROUNDS, ClosedRounds
 from fog_common.runtime.machine import RoundRecord
 from fog_common.runtime.refs import BlobTable
 

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_common.runtime import consent_gate
-from fog_common.runtime.consent_gate import RowGate
+from fog_common.runtime.delivery import consent_gate
+from fog_common.runtime.delivery.consent_gate import RowGate
 from fog_common.runtime.machine import Cast, Command, Send
-from fog_common.runtime.slots import Slots
-from fog_common.wire.consent import Circle, RowPolicy, RowTerms, Sharer, row_refusal
+from fog_common.wire.control.slots import Slots
+from fog_common.wire.data.consent import Circle, RowPolicy, RowTerms, Sharer, row_refusal
 from fog_common.wire.topics import Route
 from support.puppets import Asker, Passed, Puppets, Rows, gone, peer
 

@@ -10,15 +10,15 @@ import pytest
 from msgspec import field
 
 from fog_agent.worker.opqueue import OpQueue
-from fog_common.runtime.checkpoint_index import CheckpointIndex
-from fog_common.runtime.checkpoints import Program
+from fog_common.runtime.checkpoints.index import CheckpointIndex
+from fog_common.runtime.checkpoints.record import Program
 from fog_common.runtime.effects import Compute, Persist, Withdraw
-from fog_common.runtime.host import Host
+from fog_common.runtime.host.host import Host
 from fog_common.runtime.machine import Blob, Cancel, Command, Delivered, Event, Failed, Machine, Measure, Peer, Ran, Rewind, Run, Send, Started
 from fog_common.runtime.refs import BlobTable, Refs
 from fog_common.telemetry.metrics import refused
 from fog_common.transfer.endpoint import Address, Endpoint
-from fog_common.wire.messages import DesiredJob, Placement
+from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update
 from fog_learning.protocols.star.trainer import Trainer

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from fog_common.runtime.delivery.ingress_sessions import UNACKNOWLEDGED
 from fog_common.runtime.machine import Save, Send
-from fog_common.runtime.sessions import UNACKNOWLEDGED
 from fog_common.wire import topics
 from support.few import draws
 from support.puppets import Asker, Puppets, Word, gone, peer

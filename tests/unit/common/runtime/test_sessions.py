@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from fog_common.runtime import sessions
+from fog_common.runtime.delivery import ingress_sessions
 from fog_common.runtime.machine import Delivered, Send
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire import topics
@@ -29,7 +29,7 @@ def answered(puppets: Puppets, user: str, session: int, call: int = 1, claims: s
     asker, host, name = Asker(user, incarnation=call), puppets.hosts["n"], f"{session:012x}"
     asker.ask(puppets.now, "server", text, "n", claims or f"{user}~{name}")
     for topic, frame in asker.take(puppets.now):
-        host.on_frame(puppets.now, topics.parse(topic), sessions.in_session(name, call, frame) if session >= 0 else frame)
+        host.on_frame(puppets.now, topics.parse(topic), ingress_sessions.in_session(name, call, frame) if session >= 0 else frame)
     routes = [
         topics.parse(each.topic) for each in host.take() if isinstance(each, PublishFrame) and msgspec.msgpack.encode(Word(text)) in each.payload
     ]
@@ -52,13 +52,13 @@ def test_nobody_asks_in_the_name_of_another_user_or_session():
 
 
 def test_sessions_are_bounded_in_number_and_bytes_and_leave_nothing(monkeypatch):
-    monkeypatch.setattr(sessions, "SESSIONS", 4)
-    monkeypatch.setattr(sessions, "CALLS_BYTES", 25_000)
+    monkeypatch.setattr(ingress_sessions, "SESSIONS", 4)
+    monkeypatch.setattr(ingress_sessions, "CALLS_BYTES", 25_000)
     puppets = job()
     host = puppets.hosts["n"]
     assert all(answered(puppets, "ada", session) for session in range(20)) and len(host.endpoint.pending()) == 4
     assert all(answered(puppets, "ada", session, text="a" * 10_000) for session in range(4)) and len(host.endpoint.pending()) == 2
-    puppets.later(sessions.IDLE_S)
+    puppets.later(ingress_sessions.IDLE_S)
     kept = (host.endpoint._sender.outbox._streams, host.endpoint._receiver._sources, host.mail.written, host.mail.sends(), host.endpoint.pending())
     assert not any(kept)
 

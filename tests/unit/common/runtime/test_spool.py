@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from fog_common.runtime.checkpoints.spool import PAGE, Spool
 from fog_common.runtime.machine import WHOLE, Blob, Fading, Ref, Send
-from fog_common.runtime.spool import PAGE, Spool
 from fog_common.transfer.blobs import MemoryBlobs
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fog_common.runtime.machine import Run, Save
-from fog_common.runtime.timeouts import LEAST_BYTES, PATIENCE_S, Timeouts
+from fog_common.runtime.replicas.timeouts import LEAST_BYTES, PATIENCE_S, Timeouts
 from support.puppets import Puppets, moved, peer
 
 ROOT, LEAF, NEAR = peer("root", "n"), peer("leaf-0", "m"), peer("near", "k")

@@ -8,9 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import WireError
-from fog_common.runtime.checkpoints import Codebook, Program
+from fog_common.runtime.checkpoints.record import Codebook, Program
+from fog_common.runtime.host.sweep import sweep
 from fog_common.runtime.machine import Cast, Command, Delivered, Finish, Handle, Ref, Rewind, Run, RunOn, Save, Send
-from fog_common.runtime.sweep import sweep
 from support.puppets import Asker, Puppet, Puppets, Word, moved, peer
 
 ROOT, LEAF = peer("root", "n"), peer("leaf", "m")

@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fog_common.runtime import host_state
-from fog_common.runtime.host_state import EVERY
-from fog_common.runtime.inbound import FAULTS
+from fog_common.runtime.host import state as host_state
+from fog_common.runtime.host.inbound import FAULTS
+from fog_common.runtime.host.state import EVERY
+from fog_common.runtime.host.task import MESSAGE_BYTES, Rollback
 from fog_common.runtime.machine import Command, Delivered, Event, Handle, Run, Save, Send
-from fog_common.runtime.task import MESSAGE_BYTES, Rollback
 from fog_common.wire import topics
-from fog_common.wire.messages import DesiredJob, Placement
+from fog_common.wire.control.messages import DesiredJob, Placement
 from support.few import draws
 from support.puppets import Asker, Puppet, Puppets, Word, peer
 

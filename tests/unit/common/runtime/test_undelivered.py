@@ -5,8 +5,8 @@ from __future__ import annotations
 from msgspec import Struct
 from msgspec.structs import replace
 
+from fog_common.runtime.delivery.undelivered import Undelivered
 from fog_common.runtime.machine import Peer, Send
-from fog_common.runtime.undelivered import Undelivered
 
 
 class Word(Struct, frozen=True):

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from fog_common.crypto.cipher import CipherName
+from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.errors import WireError
 from fog_common.sealing import sealer as sealing
-from fog_common.sealing.cipher import CipherName
-from fog_common.sealing.primitives import PRIMITIVES
 from fog_common.sealing.sealer import FrameKey, Sealer, user_key
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.transfer.endpoint import Address, Content, Endpoint, PublishFrame, TransferLimits

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from fog_common.sealing.primitives import PRIMITIVES
+from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.sealing.sealer import Sealer
 from fog_common.transfer import endpoint, frames, outgoing
 from fog_common.transfer.endpoint import Endpoint, PublishFrame, TransferLimits

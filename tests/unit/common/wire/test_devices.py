@@ -7,7 +7,7 @@ import random
 import pytest
 
 from fog_common.errors import WireError
-from fog_common.wire.devices import DeviceTable
+from fog_common.wire.serving.devices import DeviceTable
 
 
 def test_a_node_that_follows_the_changes_has_the_table():

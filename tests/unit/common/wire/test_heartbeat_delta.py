@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import WireError
-from fog_common.wire.heartbeat_delta import MAX_KEYFRAME_BYTES, DeltaWriter, expanded
-from fog_common.wire.messages import Goodbye, Heartbeat, HeartbeatDelta, WorkerState, decode, encode
+from fog_common.wire.control.heartbeat_delta import MAX_KEYFRAME_BYTES, DeltaWriter, expanded
+from fog_common.wire.control.messages import Goodbye, Heartbeat, HeartbeatDelta, WorkerState, decode, encode
 from support.reports import beat
 
 

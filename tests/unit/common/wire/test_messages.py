@@ -11,10 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fog_common.errors import TooLarge, WireError
-from fog_common.wire import messages, topics
-from fog_common.wire.data_stats import StatsAnswer, StatsAsk, StatsQuery
-from fog_common.wire.logs import LogPiece, LogQuery
-from fog_common.wire.messages import Announce, Desired, Goodbye, Heartbeat, Identify, Presence, Profile, Reply, Request
+from fog_common.wire import topics
+from fog_common.wire.control import messages
+from fog_common.wire.control.logs import LogPiece, LogQuery
+from fog_common.wire.control.messages import Announce, Desired, Goodbye, Heartbeat, Identify, Presence, Profile, Reply, Request
+from fog_common.wire.data.data_stats import StatsAnswer, StatsAsk, StatsQuery
 from support.few import draws
 
 

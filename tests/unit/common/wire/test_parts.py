@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from fog_common.errors import TooLarge, WireError
 from fog_common.ids import COORDINATOR
 from fog_common.runtime.machine import Peer
-from fog_common.wire import messages, parts
-from fog_common.wire.messages import Control, Desired, DesiredJob, Goodbye, MessagePart, Placement, Probe, Request
-from fog_common.wire.parts import MAX_MESSAGE_BYTES, MAX_SENDERS, MAX_WAITING_BYTES, PART_BYTES, ControlCodec
+from fog_common.wire.control import fragments, messages
+from fog_common.wire.control.fragments import MAX_MESSAGE_BYTES, MAX_SENDERS, MAX_WAITING_BYTES, PART_BYTES, ControlCodec
+from fog_common.wire.control.messages import Control, Desired, DesiredJob, Goodbye, MessagePart, Placement, Probe, Request
 from support.few import draws
 
 
@@ -135,7 +135,7 @@ def test_a_part_within_a_part_and_nonsense_in_parts_are_refused() -> None:
 
 
 def test_a_flood_is_bounded_and_takes_nobody_elses_place(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(parts, "MAX_WAITING_BYTES", MAX_WAITING_BYTES // 64)
+    monkeypatch.setattr(fragments, "MAX_WAITING_BYTES", MAX_WAITING_BYTES // 64)
     receiver, honest = ControlCodec("n"), ControlCodec("pi-1").payloads(probe(250_000))
     assert taken(receiver, honest[:2]) == []
     for number in range(50):
@@ -145,8 +145,8 @@ def test_a_flood_is_bounded_and_takes_nobody_elses_place(monkeypatch: pytest.Mon
 
 
 def test_what_is_remembered_of_finished_messages_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(parts, "MAX_SENDERS", MAX_SENDERS // 1000)
-    monkeypatch.setattr(parts, "MAX_OPEN", 5)
+    monkeypatch.setattr(fragments, "MAX_SENDERS", MAX_SENDERS // 1000)
+    monkeypatch.setattr(fragments, "MAX_OPEN", 5)
     sender, receiver = ControlCodec("n1"), ControlCodec("n2")
     for number in range(100):
         for payload in sender.payloads(probe(150_000, number)):

@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from fog_common.errors import WireError
-from fog_common.facts import NodeLink
 from fog_common.runtime.machine import Peer
-from fog_common.wire.consent import RowTerms
-from fog_common.wire.messages import DesiredJob, Placement
-from fog_common.wire.table_delta import MAX_UNPACKED_BYTES, delta, expanded, header
+from fog_common.wire.control.messages import DesiredJob, Placement
+from fog_common.wire.control.table_delta import MAX_UNPACKED_BYTES, delta, expanded, header
+from fog_common.wire.data.consent import RowTerms
+from fog_common.wire.facts import NodeLink
 
 OLD, NEW = "a" * 64, "b" * 64
 

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from fog_common.wire.inputs import Inputs
-from fog_coordinator.lifecycle.admission import checked
-from fog_coordinator.models.card import card
-from fog_coordinator.state.job_table import Entry
-from fog_coordinator.state.jobs import Job
+from fog_common.wire.data.inputs import Inputs
+from fog_coordinator.jobs.admission import checked
+from fog_coordinator.registry.model_card import card
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_table import Entry
 
 
 @pytest.mark.parametrize(

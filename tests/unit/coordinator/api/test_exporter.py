@@ -13,13 +13,13 @@ from msgspec.structs import replace
 from fog_common.identity.roles import Holder
 from fog_common.telemetry.exposition import render
 from fog_common.telemetry.metrics import BY_NAME, METRICS, SERVING, Samples
-from fog_common.wire import messages
-from fog_common.wire.messages import Announce, Heartbeat, Presence
-from fog_coordinator.api.exporter import Exporter
-from fog_coordinator.api.status import LINGER_S
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Announce, Heartbeat, Presence
+from fog_coordinator.api.job_status import LINGER_S
+from fog_coordinator.api.prometheus import Exporter
 from fog_coordinator.core import Core
-from fog_coordinator.state.rules import Rules
-from fog_coordinator.state.storage import Storage
+from fog_coordinator.state.disk_status import Storage
+from fog_coordinator.state.timeouts import Rules
 from fog_learning.core.method import ACCURACY, LOSS, Headline
 from fog_learning.core.registry import METHODS
 from support.reports import GAUGES, MeasuringNode, beat, profile

@@ -9,11 +9,11 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.wire.api.jobs import JobStatus, LinkBytes
-from fog_common.wire.link import LinkReport, TransferState
-from fog_common.wire.messages import Announce, Heartbeat, Presence
+from fog_common.wire.control.link import LinkReport, TransferState
+from fog_common.wire.control.messages import Announce, Heartbeat, Presence
+from fog_coordinator.api.job_status import status
 from fog_coordinator.api.nodes import node_details
-from fog_coordinator.api.status import status
-from fog_coordinator.moves.live import given_up_at
+from fog_coordinator.moves.live_workers import given_up_at
 from fogctl.show.watch import summary
 from fogctl.verbs.nodes import node_lines
 from support.reports import LINK, MeasuringNode

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from fog_common.wire.api.trust import NodeRecord
-from fog_common.wire.messages import Reply, Request
-from fog_coordinator.api import verbs
-from fog_coordinator.state import audit
-from fog_coordinator.state.audit import Audit
+from fog_common.wire.control.messages import Reply, Request
+from fog_coordinator.routing import requests
+from fog_coordinator.security import audit
+from fog_coordinator.security.audit import Audit
 from support.stand_ins import SPEC, StandIn, World
 
 ROLES = {"ada": "admin", "ben": "submit", "eve": "read", "operator": "read"}
@@ -25,7 +25,7 @@ def world() -> World:
 
 def ask(world: World, user: str, verb: str, id: str = "", **arguments: Any) -> Reply:
     assert world.core is not None
-    verbs.answer(world.core, world.now, user, "s1", Request(id or f"{user}-{verb}-{len(world.replies)}", verb, arguments))
+    requests.answer(world.core, world.now, user, "s1", Request(id or f"{user}-{verb}-{len(world.replies)}", verb, arguments))
     world.perform()
     return world.replies[-1]
 

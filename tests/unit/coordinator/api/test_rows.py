@@ -7,11 +7,11 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
-from fog_common.facts import NodeLink
 from fog_common.runtime.machine import Numbers, RoundRecord
+from fog_common.wire.api.requests import PlanJob
 from fog_common.wire.api.row_movement import RowCosts, RowsMoved
-from fog_common.wire.api.verbs import PlanJob
-from fog_common.wire.messages import Profile
+from fog_common.wire.control.messages import Profile
+from fog_common.wire.facts import NodeLink
 from fog_coordinator.api.row_movement import rows_moved
 from support.stand_ins import StandIn, World
 

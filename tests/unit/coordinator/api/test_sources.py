@@ -9,13 +9,13 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Numbers
-from fog_common.runtime.slots import Slots
 from fog_common.telemetry.exposition import render
 from fog_common.wire.api.jobs import SourceShown
-from fog_common.wire.api.verbs import ReadJob, ReadTop
-from fog_common.wire.messages import Heartbeat
+from fog_common.wire.api.requests import ReadJob, ReadTop
+from fog_common.wire.control.messages import Heartbeat
+from fog_common.wire.control.slots import Slots
 from fog_common.wire.planes import Planes
-from fog_coordinator.api.exporter import Exporter
+from fog_coordinator.api.prometheus import Exporter
 from support.stand_ins import StandIn, World
 
 VIEWS = {"left": "none", "right": "horizontal_flip", "top": "vertical_flip"}

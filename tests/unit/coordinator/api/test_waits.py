@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from fog_common.runtime.machine import Waiting
-from fog_common.wire.api.verbs import ReadJob
-from fog_common.wire.messages import Announce, Heartbeat, TaskState, WorkerState
-from fog_coordinator.lifecycle.preflight import lacking, preflight
+from fog_common.wire.api.requests import ReadJob
+from fog_common.wire.control.messages import Announce, Heartbeat, TaskState, WorkerState
 from fog_coordinator.moves.waits import waits_of
-from fog_coordinator.state.rules import Rules
+from fog_coordinator.preflight.readiness import lacking, preflight
+from fog_coordinator.state.timeouts import Rules
 from fogctl.show.watch import details
 from support.stand_ins import StandIn, World
 
@@ -178,7 +178,7 @@ def test_a_server_without_a_copy_says_when_it_begins_anew(gone_s: float):
 
 
 def test_a_job_that_waits_for_its_workers_to_end_has_its_own_limit():
-    from fog_coordinator.accounts.reports import Ending
+    from fog_coordinator.state.jobs.worker_reports import Ending
 
     ending = Ending(lambda workers: 2.0)
     ending.add(1.0, "first", {"pi-1"})

@@ -7,9 +7,9 @@ from math import inf
 import pytest
 from msgspec.structs import replace
 
-from fog_common.facts import NodeLink
-from fog_common.wire.messages import Announce, Heartbeat, WorkerState
-from fog_coordinator.state.rules import Rules
+from fog_common.wire.control.messages import Announce, Heartbeat, WorkerState
+from fog_common.wire.facts import NodeLink
+from fog_coordinator.state.timeouts import Rules
 from support.running_jobs import fleet, running
 from support.stand_ins import StandIn, World
 

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from fog_coordinator.core import Core
-from fog_coordinator.state.rules import Rules
-from fog_coordinator.state.seal import Seal
+from fog_coordinator.security.table_mac import Seal
+from fog_coordinator.state.timeouts import Rules
 from support.running_jobs import fleet, trained
 from support.stand_ins import StandIn, World
 

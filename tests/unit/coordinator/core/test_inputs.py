@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_common.wire.inputs import ExampleSet, Inputs, Moments
-from fog_common.wire.messages import WorkerState
+from fog_common.wire.control.messages import WorkerState
+from fog_common.wire.data.inputs import ExampleSet, Inputs, Moments
 from support.stand_ins import StandIn, World
 
 JOB: dict[str, Any] = {

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from fog_common.wire.api.requests import ListNodes, ReadNode
 from fog_common.wire.api.trust import NodeRecord
-from fog_common.wire.api.verbs import ListNodes, ReadNode
-from fog_common.wire.messages import Profile
+from fog_common.wire.control.messages import Profile
 from support.stand_ins import StandIn, World
 
 EDGE, CLOUD = NodeRecord("edge", "home"), NodeRecord("cloud", "cloud")

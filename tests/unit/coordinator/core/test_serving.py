@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_common.wire.messages import encode
-from fog_common.wire.serving import ServingState
-from fog_coordinator.models.registry import NoExport
-from fog_coordinator.serving.state import ServedVersion, Serving
+from fog_common.wire.control.messages import encode
+from fog_common.wire.serving.deployment import ServingState
+from fog_coordinator.registry.registry import NoExport
 from fog_coordinator.state.effects import Tell
+from fog_coordinator.state.serving.served import ServedVersion, Serving
 from support.serving import serving_job, standin_version
 from support.stand_ins import StandIn, World
 

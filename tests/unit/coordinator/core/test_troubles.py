@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from fog_common.wire.api.verbs import ListNodes, Ping
-from fog_common.wire.messages import Announce, Desired, Presence
-from fog_common.wire.parts import dropping
-from fog_coordinator.state.nodes import DOUBLED_S
+from fog_common.wire.api.requests import ListNodes, Ping
+from fog_common.wire.control.fragments import dropping
+from fog_common.wire.control.messages import Announce, Desired, Presence
+from fog_coordinator.state.nodes.node import DOUBLED_S
 from support.running_jobs import fleet, running
 from support.stand_ins import World
 

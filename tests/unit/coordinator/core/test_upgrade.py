@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from fog_common.errors import ConfigError
-from fog_coordinator.lifecycle.admission import checked
+from fog_coordinator.jobs.admission import checked
 from support.running_jobs import trained
 from support.stand_ins import World
 

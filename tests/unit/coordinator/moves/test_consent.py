@@ -8,9 +8,9 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from fog_common.wire.api.plans import DryRun
-from fog_common.wire.api.verbs import PlanJob
-from fog_common.wire.consent import Circle, RowPolicies, RowPolicy, RowTerms
-from fog_common.wire.messages import Profile
+from fog_common.wire.api.requests import PlanJob
+from fog_common.wire.control.messages import Profile
+from fog_common.wire.data.consent import Circle, RowPolicies, RowPolicy, RowTerms
 from support.stand_ins import StandIn, World
 
 JOB: Final[dict[str, Any]] = {

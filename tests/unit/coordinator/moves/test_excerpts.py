@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import Peer
 from fog_common.runtime.placement_table import Table
 from fog_common.transfer.endpoint import Address
-from fog_common.wire.messages import Desired, Placement, encode
-from fog_coordinator.moves.contacts import Contacts
-from fog_coordinator.moves.excerpts import Excerpts
+from fog_common.wire.control.messages import Desired, Placement, encode
+from fog_coordinator.fleet.contacts import Contacts
+from fog_coordinator.fleet.table_excerpts import Excerpts
 from fog_coordinator.state.effects import Tell
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import method_of

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from fog_coordinator.moves.view import settle
-from fog_coordinator.state.rules import Rules
+from fog_coordinator.moves.next_view import settle
+from fog_coordinator.state.timeouts import Rules
 from support.running_jobs import running
 
 

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.config import AgentConfig
-from fog_agent.node.probes import on_sd_card
-from fog_coordinator.placement import planner
-from fog_coordinator.placement.free import worker_bytes
+from fog_agent.shared.config import AgentConfig
+from fog_agent.shared.hardware_probes import on_sd_card
+from fog_coordinator.planning import planner
+from fog_coordinator.planning.free_tasks import worker_bytes
 from fog_learning.core.costs.demands import LIGHT_BYTES
 from fog_learning.core.job_reader import job_from
 from support.stand_ins import StandIn, World

@@ -10,11 +10,11 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.wire.api.states import OFFLINE, ONLINE, RUNNING, UNKNOWN
-from fog_common.wire.messages import Announce, Profile, WorkerState
+from fog_common.wire.control.messages import Announce, Profile, WorkerState
 from fog_coordinator.placement.eligible import TaskNeeds, absent, is_there, occupied, refusals, task_of
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.nodes import Node
-from fog_coordinator.state.seats import Seat
+from fog_coordinator.state.jobs.assignments import Seat
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.nodes.node import Node
 from fog_learning.job.sections import Placing
 from support.few import few
 from support.stand_ins import StandIn, World

@@ -14,19 +14,19 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.wire.api.states import ONLINE
-from fog_common.wire.messages import Profile
+from fog_common.wire.control.messages import Profile
 from fog_coordinator.placement.choice import spread
-from fog_coordinator.placement.cost import step_cost, value
-from fog_coordinator.placement.free import MOST_ASSIGNMENTS, FreeTask, free_tasks
-from fog_coordinator.placement.greedy import greedy, room_for_all
-from fog_coordinator.placement.planner import Plan, Planned, plans, ways
 from fog_coordinator.placement.simple import rank
-from fog_coordinator.state.nodes import Node
+from fog_coordinator.planning.cost import step_cost, value
+from fog_coordinator.planning.free_tasks import MOST_ASSIGNMENTS, FreeTask, free_tasks
+from fog_coordinator.planning.greedy import greedy, room_for_all
+from fog_coordinator.planning.planner import Plan, Planned, plans, ways
+from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.costs.demands import WORKER_BYTES, Demands, Phase
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.method import Method, Role
 from fog_learning.core.registry import METHODS
-from fog_learning.job.place import Place
+from fog_learning.job.node_profile import Place
 from fog_learning.job.sections import JobFile, Placing
 from fog_learning.models import ModelSpec
 from support.extension import offer

@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.wire.api.states import ONLINE
-from fog_common.wire.messages import Announce, Profile
+from fog_common.wire.control.messages import Announce, Profile
 from fog_coordinator.placement import tree
-from fog_coordinator.state.nodes import Node
-from fog_coordinator.state.rules import Rules
+from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.timeouts import Rules
 from fog_learning.job.sections import Topology
 from support.stand_ins import StandIn, World
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_coordinator.placement.free import free_tasks, worker_bytes
+from fog_coordinator.planning.free_tasks import free_tasks, worker_bytes
 from fog_learning.core.costs.demands import WORKER_BYTES
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.method import Method, Role

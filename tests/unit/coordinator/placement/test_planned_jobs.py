@@ -9,15 +9,15 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.wire.findings import BlockReport
-from fog_common.wire.messages import Announce, Profile, WorkerState
-from fog_coordinator.placement import planner
-from fog_coordinator.placement.cost import step_cost, value
-from fog_coordinator.placement.planner import plans
+from fog_common.wire.control.messages import Announce, Profile, WorkerState
+from fog_common.wire.control.preflight_findings import BlockReport
+from fog_coordinator.planning import planner
+from fog_coordinator.planning.cost import step_cost, value
+from fog_coordinator.planning.planner import plans
 from fog_learning.core.costs.demands import Demands, Phase
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import METHODS
-from fog_learning.job.place import Place
+from fog_learning.job.node_profile import Place
 from fog_learning.job.sections import Placing
 from support.places import place
 from support.stand_ins import StandIn, World

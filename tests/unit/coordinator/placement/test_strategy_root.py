@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fog_common.wire.projects import STRATEGY_BARRED
+from fog_common.wire.files.projects import STRATEGY_BARRED
 from support.running_jobs import fleet
 from support.stand_ins import World
 

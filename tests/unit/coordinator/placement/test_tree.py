@@ -8,9 +8,9 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.states import ONLINE
-from fog_common.wire.messages import Profile
+from fog_common.wire.control.messages import Profile
 from fog_coordinator.placement import tree
-from fog_coordinator.state.nodes import Node
+from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import Layer, Topology
 

@@ -11,17 +11,17 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from fog_common.wire.api.verbs import ReadJob
-from fog_common.wire.messages import Control, Desired, WorkerState, encode
-from fog_common.wire.serving import ServingState
-from fog_common.wire.split import LinkFigures, SegmentChain, SplitState
+from fog_common.wire.api.requests import ReadJob
+from fog_common.wire.control.messages import Control, Desired, WorkerState, encode
+from fog_common.wire.serving.deployment import ServingState
+from fog_common.wire.serving.split import LinkFigures, SegmentChain, SplitState
 from fog_common.wire.types import LARGEST
-from fog_coordinator.api.exporter import Exporter
-from fog_coordinator.serving.chooser import RETRY_S
-from fog_coordinator.serving.cuts import MOST_OLDER
-from fog_coordinator.serving.cutter import URGENT
+from fog_coordinator.api.prometheus import Exporter
+from fog_coordinator.serving.split_choice import RETRY_S
+from fog_coordinator.serving.split_controller import URGENT
 from fog_coordinator.state.effects import Tell
-from fog_coordinator.state.jobs import decode_job
+from fog_coordinator.state.jobs.job import decode_job
+from fog_coordinator.state.serving.splits import MOST_OLDER
 from fogctl.show.servers import server_lines
 from support.chain import BLOCKS
 from support.serving import serving_job, standin_version

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from fog_common.wire.api.rollouts import RolloutPolicy
-from fog_common.wire.serving import ServingState, ShadowCounts
+from fog_common.wire.serving.deployment import ServingState, ShadowCounts
 from fog_common.wire.types import LARGEST
-from fog_coordinator.serving.gates import failed_gates, pooled
-from fog_coordinator.serving.rollout import FORWARD, IDLE_S, LOST_S, Assignment, NodeReport, Rollout
+from fog_coordinator.state.serving.rollout import FORWARD, IDLE_S, LOST_S, Assignment, NodeReport, Rollout
+from fog_coordinator.state.serving.rollout_gates import failed_gates, pooled
 from support.few import draws
 
 GOOD = ShadowCounts(requests=200, agreed=196, active_p95_s=0.010, standby_p95_s=0.012)

@@ -9,18 +9,19 @@ from typing import Any
 import pytest
 
 from fog_common.bus.base import Connected, Received
-from fog_common.program.inbox import Inbox
-from fog_common.wire import messages, topics
-from fog_common.wire.messages import Announce, Control, Heartbeat, Profile, Reply, Request
+from fog_common.system.inbox import Inbox
+from fog_common.wire import topics
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Announce, Control, Heartbeat, Profile, Reply, Request
 from fog_coordinator.core import Core
-from fog_coordinator.lifecycle.settling import Settling
+from fog_coordinator.jobs.reconcile import Settling
+from fog_coordinator.security.refused_senders import FAULTS, QUARANTINE_S
 from fog_coordinator.shell.faults import LINES, MOST_FAULTS
 from fog_coordinator.shell.journal import Journal
 from fog_coordinator.shell.results import Results
 from fog_coordinator.shell.service import Item, Service
 from fog_coordinator.state.effects import Row, Tables
-from fog_coordinator.state.jobs import Job
-from fog_coordinator.state.senders import FAULTS, QUARANTINE_S
+from fog_coordinator.state.jobs.job import Job
 
 SPEC = {"method": {"name": "fedavg"}, "model": {"name": "mlp"}}
 

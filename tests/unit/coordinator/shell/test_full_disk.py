@@ -11,8 +11,8 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_common.identity.keys import new_key
-from fog_common.wire.api.verbs import DrainNode, ListJobs, ListModels, ListNodes, Ping, ReadAudit, ReadJob, ReadTop, SubmitJob
-from fog_common.wire.messages import Desired, Identify, Reply
+from fog_common.wire.api.requests import DrainNode, ListJobs, ListModels, ListNodes, Ping, ReadAudit, ReadJob, ReadTop, SubmitJob
+from fog_common.wire.control.messages import Desired, Identify, Reply
 from fog_coordinator.shell import journal
 from fog_coordinator.shell.service import RETRY_S
 from support.machine import Machine

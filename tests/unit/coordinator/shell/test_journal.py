@@ -9,8 +9,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from fog_common.compat.formats import FormatError
 from fog_common.errors import ConfigError
-from fog_common.formats import FormatError
 from fog_coordinator.shell.journal import Journal, JournalError
 from fog_coordinator.state.effects import JournalRecord, Row, one_transaction
 

@@ -16,16 +16,17 @@ from fog_common.bus.base import Connected, Received
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
 from fog_common.files.store import load_file, stored_file
-from fog_common.program.inbox import Inbox
-from fog_common.wire import messages, topics
-from fog_common.wire.messages import Announce, Goodbye, Heartbeat, Profile, Reply, Request
+from fog_common.system.inbox import Inbox
+from fog_common.wire import topics
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Announce, Goodbye, Heartbeat, Profile, Reply, Request
 from fog_coordinator.core import Core
-from fog_coordinator.lifecycle.fleet_state import IDLE_KEEP_S, KEPT_PER_S
+from fog_coordinator.fleet.fleet_state import IDLE_KEEP_S, KEPT_PER_S
 from fog_coordinator.shell import app
 from fog_coordinator.shell.config import CoordinatorConfig, load_config, state_dir
 from fog_coordinator.shell.journal import Journal
+from fog_coordinator.shell.metrics_page import Scrapes
 from fog_coordinator.shell.results import Results
-from fog_coordinator.shell.scrape import Scrapes
 from fog_coordinator.shell.service import Clock, Item, Service, incarnation
 from fog_coordinator.state.effects import Tables
 

@@ -5,11 +5,11 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.assignments import Stored
-from fog_agent.effects import StoreTerm
-from fog_agent.node.assignment_files import AssignmentFiles
-from fog_common.wire.api.verbs import Ping
-from fog_common.wire.messages import Desired
+from fog_agent.daemon.assignments import Stored
+from fog_agent.daemon.effects import StoreTerm
+from fog_agent.daemon.node.assignment_files import AssignmentFiles
+from fog_common.wire.api.requests import Ping
+from fog_common.wire.control.messages import Desired
 from fog_common.wire.types import LARGEST
 from fog_coordinator.shell.lease import LeaseLost
 from support.agent_core import COORDINATOR, desired, fresh, heartbeat, wanted

@@ -8,8 +8,8 @@ from contextlib import closing
 import pytest
 
 from fog_common.identity.keys import new_key
-from fog_common.wire.api.verbs import DrainNode, ListNodes, Ping, ReadAudit, ReadJob, ReadLog, ReadNode, SubmitJob
-from fog_common.wire.enrolment import Renewal
+from fog_common.wire.api.requests import DrainNode, ListNodes, Ping, ReadAudit, ReadJob, ReadLog, ReadNode, SubmitJob
+from fog_common.wire.security.enrolment import Renewal
 from support.machine import DAY_S, Machine
 
 BEHIND, AHEAD, FAR_AHEAD = -400 * DAY_S, 400 * DAY_S, 3653 * DAY_S

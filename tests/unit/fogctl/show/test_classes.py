@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec import UNSET
 
-from fog_common.wire.api.classes import ClassMetrics, ClassShown
-from fog_common.wire.api.shown import shown
+from fog_common.wire.api.class_metrics import ClassMetrics, ClassShown
+from fog_common.wire.api.json_form import shown
 from fogctl.show.classes import class_lines
 
 

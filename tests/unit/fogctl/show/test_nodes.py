@@ -6,9 +6,9 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from fog_common.wire.api.verbs import ReadNode
-from fog_common.wire.contents import Contents
-from fog_common.wire.messages import Profile
+from fog_common.wire.api.requests import ReadNode
+from fog_common.wire.control.messages import Profile
+from fog_common.wire.data.contents import Contents
 from fogctl.verbs.nodes import node_lines
 from support.stand_ins import StandIn, World
 

@@ -7,10 +7,10 @@ from typing import Any, Final
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_common.facts import NodeLink
 from fog_common.wire.api.plans import DryRun, PlannedTask
 from fog_common.wire.api.row_movement import RowCosts, RowFlow, RowPlace, RowsMoved
-from fog_common.wire.consent import Circle, RowTerms, Sharer
+from fog_common.wire.data.consent import Circle, RowTerms, Sharer
+from fog_common.wire.facts import NodeLink
 from fog_learning.protocols.offload.movement import planning
 from fogctl.show.row_movement import moved_rows, planned_lines
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.jobs import RoundShown
-from fog_common.wire.api.verbs import Body, Question, ReadJob, ReadTop
+from fog_common.wire.api.requests import Body, Question, ReadJob, ReadTop
 from fogctl.show.plot import checked, columns, draw
 from fogctl.verbs.top import as_json, lines, picture, sparkline, with_rates
 from foglearn.following import whole_status

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError, JobFailed, TimedOut, Unreachable
 from fog_common.wire.api.jobs import Energy, Figure, JobStatus, RoundShown
 from fog_common.wire.api.plans import Measured, PlanReport, PlanShown, StepBytes
-from fog_common.wire.api.verbs import Body, Question, ReadJob
+from fog_common.wire.api.requests import Body, Question, ReadJob
 from fogctl.show.output import Output
 from fogctl.show.watch import Watch, details, predicted_lines, summary_lines
 from fogctl.watching import follow

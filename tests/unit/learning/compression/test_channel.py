@@ -11,7 +11,7 @@ from fog_common.runtime.machine import Blob, Handle, Ran, Ref, Run
 from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
 from fog_learning.compression.messages import Delivery
 from fog_learning.core.job_reader import job_from
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
 
 TERNARY = {"compression": {"up": {"ternary": 0.1}}}

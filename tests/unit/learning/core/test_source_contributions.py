@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from fog_common.runtime.machine import RoundRecord
-from fog_common.wire import messages
-from fog_common.wire.messages import Heartbeat, TaskState, WorkerState
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Heartbeat, TaskState, WorkerState
 from fog_learning.core.source_contributions import ADDS, SHARE, by_slot, without_parts, worth
 
 RATED = {"accuracy": 0.9, "adds/0": 0.1, "adds/10": 0.2, "share/0": 0.5, "adds/x": 1.0}

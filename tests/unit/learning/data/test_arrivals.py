@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fog_learning.data.arrivals import arrival_counts, arriving_rows
+from fog_learning.data.splits.arrivals import arrival_counts, arriving_rows
 from fog_learning.job.sections import Arrivals
 
 

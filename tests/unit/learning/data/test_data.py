@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from fog_common.errors import ConfigError
 from fog_learning.data import DATASETS, DataError, Scale, known_shape, load_dataset, partition
-from fog_learning.data.streams import stream
+from fog_learning.data.random_streams import stream
 from fog_learning.job.sections import Partition
 from support.few import draws
 

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from fog_common.wire.inputs import InputColumn
+from fog_common.wire.data.inputs import InputColumn
 from fog_learning.data import Columns, DataError, Dataset
-from fog_learning.data.prediction_inputs import load_asked
-from fog_learning.data.tables import load_csv, table_by_place
+from fog_learning.data.requests.prediction_inputs import load_asked
+from fog_learning.data.tables.dataset import load_csv, table_by_place
 from fog_learning.job.table_format import TableFormat
-from fogctl.request_rows import table_format
+from fogctl.prediction.request_rows import table_format
 
 ROWS = [f"{100.5 + row},{'ab'[row % 2]}" for row in range(20)]
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_common.wire.inputs import ExampleSet, Moments
+from fog_common.wire.data.inputs import ExampleSet, Moments
 from fog_learning.data.moments import moments
 from fog_learning.data.scaling import inputs_of, merged, scale_of, target_scale
 from fog_learning.job.sections import Data, GivenScale

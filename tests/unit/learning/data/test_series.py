@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from fog_common.wire.windows import Windowing
+from fog_common.wire.data.windows import Windowing
 from fog_learning.data import Columns, DataError
-from fog_learning.data.prediction_inputs import Asked, load_asked
+from fog_learning.data.requests.prediction_inputs import Asked, load_asked
 
 AUTUMN = datetime(2026, 10, 25, 3)
 """Central Europe's clocks go back to 02:00."""

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from scipy.io import wavfile
 
-from fog_common.wire.media import SoundInput
+from fog_common.wire.data.media import SoundInput
 from fog_learning.data.sound import BadSound, decoded_sound
 from support.wav import chunk, tone, wav
 

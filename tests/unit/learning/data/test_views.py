@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from fog_learning.data import DataError
-from fog_learning.data.views import seen
+from fog_learning.data.splits.views import seen
 from fog_learning.job.views import Transform, View, unequal
 
 TRANSFORMS = get_args(Transform)

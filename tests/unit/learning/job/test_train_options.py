@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_coordinator.placement.planner import ways
+from fog_coordinator.planning.planner import ways
 from fog_learning.core.costs.demands import expected_steps
 from fog_learning.core.job_checks.train_options import OPTIONS, check_train_options
 from fog_learning.core.job_reader import job_from

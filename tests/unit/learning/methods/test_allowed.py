@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from fog_agent.config import load_config as agent_config
+from fog_agent.shared.config import load_config as agent_config
 from fog_common.errors import ConfigError
 from fog_coordinator.shell.config import load_config as coordinator_config
 from fog_learning.core.job_reader import job_from, load_job

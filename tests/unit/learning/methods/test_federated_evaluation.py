@@ -16,7 +16,7 @@ from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile
 from fog_learning.models.build import build
 from fog_learning.models.joint import network
-from fog_learning.protocols.vertical.ops.training import joint_of
+from fog_learning.research.vertical.ops.training import joint_of
 from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.local import run_local
 from support import uncut

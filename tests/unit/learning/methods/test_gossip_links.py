@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from fog_common.facts import NodeLink
 from fog_common.runtime.machine import Cast, Command, Delivered, Handle, Joined, Left, Peer, Ran, Run, Started, Woke
+from fog_common.wire.facts import NodeLink
 from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile, Train
 from fog_learning.methods.gossip.messages import Here, Silent

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from fog_common.runtime.machine import Blob, Delivered, Finish, Handle, Peer, Ran, Rewound, Send, Started, WakeAt, Woke
-from fog_common.runtime.slots import Slots
-from fog_learning.core.ledger import Ledger
+from fog_common.wire.control.slots import Slots
+from fog_learning.core.round_log import Ledger
 from fog_learning.job.sections import Evaluation
 from fog_learning.methods.gossip.messages import Report, Told
 from fog_learning.methods.gossip.observer import Observer

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from fog_common.errors import OpError
+from fog_common.runtime.checkpoints.personalised_models import GRACE_S
 from fog_common.runtime.machine import (
     Blob,
     Cast,
@@ -27,8 +28,9 @@ from fog_common.runtime.machine import (
     Started,
     Woke,
 )
-from fog_common.runtime.personalised_models import GRACE_S
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
+from fog_lab.campaigns.last_models import flat, scores
+from fog_lab.campaigns.vectors import VectorBook
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import resolve_method
@@ -37,8 +39,6 @@ from fog_learning.methods.gossip.messages import AskModel, Here, Report, Told
 from fog_learning.methods.gossip.observer import Observer
 from fog_learning.protocols.evaluator.remote import ModelRated
 from fog_learning.protocols.rounds.origin import of_parts, parts_of
-from fog_sim.campaign.last_models import flat, scores
-from fog_sim.campaign.vectors import VectorBook
 
 ROUNDS = 2
 

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from fog_common.files.store import MemoryFiles
-from fog_common.wire.serving import EarlyExit, Release
-from fog_common.wire.split import MOST_HOPS
+from fog_common.wire.serving.deployment import EarlyExit, Release
+from fog_common.wire.serving.split import MOST_HOPS
 from fog_learning.core.backend import open_backend
 from fog_learning.core.job_reader import job_from
 from fog_learning.models import MODELS

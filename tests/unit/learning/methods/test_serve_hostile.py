@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Delivered
 from fog_common.runtime.requests import Deployed
-from fog_common.wire.serving import Deployment, Release
-from fog_common.wire.split import NodeSplit, SegmentChain
+from fog_common.wire.serving.deployment import Deployment, Release
+from fog_common.wire.serving.split import NodeSplit, SegmentChain
 from fog_learning.methods.serve import chains, segment, split_entry
 from fog_learning.serving.inference.messages import InferRefusal
 from fog_learning.serving.inference.passing import FLIGHTS, WHOLE, Declined, LinkPing, LinkPong, Onward, PackedRows, RowEnds, Scores

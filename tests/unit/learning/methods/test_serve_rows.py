@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from fog_common.wire.serving import TensorSpec
+from fog_common.wire.serving.deployment import TensorSpec
 from fog_learning.serving.inference.passing import NOT_FINITE, OPEN, RowEnds
 from fog_learning.serving.inference.segments import packed, unpacked
 

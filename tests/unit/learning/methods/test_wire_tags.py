@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fog_common.runtime import machine
-from fog_common.wire import messages
+from fog_common.wire.control import messages
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import METHODS, method_of
 

@@ -14,7 +14,7 @@ import fog_learning
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD, ModelCard
-from fog_common.wire.inputs import Inputs, Scale
+from fog_common.wire.data.inputs import Inputs, Scale
 from fog_learning.core.torch_weights import Weights, encode
 from fog_learning.models import ModelSpec, is_allowed, resolve_model
 from fog_learning.models.build import build

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 import fog_learning
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import SourceInputs
-from fog_common.wire.inputs import Inputs, Scale
+from fog_common.wire.data.inputs import Inputs, Scale
 from support.source_results import written
 
 INPUTS = Inputs((3,), (1.0, 2.0, 3.0), (4.0, 5.0, 6.0), features=("a", "b", "c"))

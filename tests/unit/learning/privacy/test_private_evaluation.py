@@ -15,7 +15,7 @@ from fog_common.errors import ConfigError, OpError
 from fog_common.privacy.accountant import noise_multiplier
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.privacy.ledger import Entry, LedgerFolder, MemoryLedgers, spent
-from fog_common.runtime.task_log import MemoryLog
+from fog_common.runtime.checkpoints.task_log import MemoryLog
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.evaluation_sums import federated_numbers
 from fog_learning.core.job_metrics import JobMetrics
@@ -26,7 +26,7 @@ from fog_learning.data.base import Dataset
 from fog_learning.privacy.guard import PrivacyGuard
 from fog_learning.privacy.secrets import NodeSecrets
 from fog_learning.training.backends.torch import TorchBackend
-from fog_learning.training.torch_counts import count_correct
+from fog_learning.training.torch_learner.private_evaluation import count_correct
 
 ROUNDS = 3
 JOB = {

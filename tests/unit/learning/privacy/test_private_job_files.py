@@ -3,11 +3,11 @@
 import pytest
 import yaml
 
-from fog_agent.policy import Policy
+from fog_agent.shared.policy import Policy
 from fog_common.errors import ConfigError
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.runtime.machine import Peer
-from fog_common.wire.messages import DesiredJob, Placement
+from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import job_spec
 

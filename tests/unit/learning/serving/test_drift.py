@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from fog_common.wire.serving import ServedColumn, Signature, TensorSpec
-from fog_learning.serving.drift import DriftDetector, compare, features_of
+from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
+from fog_learning.serving.drift_statistics import DriftDetector, compare, features_of
 
 
 @pytest.mark.parametrize("bins", [2, 3, 10, 11, 400])

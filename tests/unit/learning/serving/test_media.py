@@ -9,12 +9,12 @@ import pytest
 from onnx import TensorProto
 from PIL import Image
 
-from fog_agent.devices.forms import form_of
-from fog_agent.http.errors import HttpError
 from fog_agent.worker import hosting
+from fog_agent.worker.devices.formats import form_of
+from fog_agent.worker.request_errors import HttpError
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.inputs import Inputs
-from fog_common.wire.media import ImageInput
+from fog_common.wire.data.inputs import Inputs
+from fog_common.wire.data.media import ImageInput
 from fog_learning.core.model_card import served_model
 from fog_learning.serving.export.files import checked_file
 from fog_learning.serving.export.graph import GraphWriter, rows_info

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from fog_common.program.child import environment
+from fog_common.system.child_process import environment
 from fog_learning.strategies import fedavg
 
 CODE = """

@@ -14,7 +14,7 @@ from torch.nn.functional import cross_entropy
 from torch.optim import lr_scheduler
 
 from fog_common.errors import ConfigError
-from fog_learning.job.schedule import Schedule
+from fog_learning.job.lr_schedule import Schedule
 from fog_learning.job.sections import Data, Partition, Train
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.training.optimizers import update

@@ -11,7 +11,7 @@ import torch
 from msgspec.structs import replace
 
 from fog_common.wire.api.jobs import RoundShown
-from fog_common.wire.api.shown import YIELDING, shown_round
+from fog_common.wire.api.json_form import YIELDING, shown_round
 from fog_common.wire.api.slots import EvaluatedPeer
 from fog_common.wire.types import FEW
 from fog_learning.core.class_counts import MATRIX_CLASSES, MOST_CLASSES, MOST_PER_CALL, RESERVED

@@ -11,7 +11,8 @@ from torch import nn
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler, TensorDataset
 
-from fog_learning.training import torch_learner, torch_loaders
+from fog_learning.training.torch_learner import learner as torch_learner
+from fog_learning.training.torch_learner import loaders
 from foglearn import Arrays, Context, Count, Round, TorchLearner
 
 ROWS = TensorDataset(torch.linspace(-1, 1, 160).reshape(40, 4).sin(), torch.arange(40) % 4)
@@ -148,7 +149,7 @@ def test_a_trial_trains_on_two_batches_and_counts_the_warm_up_once(monkeypatch: 
 
     for one in (learner(), Streaming(Context(), Net(), DataLoader(Stream(), 8))):
         # on this clock the first of the five batches takes 6 seconds, and each other takes 1
-        for module in (torch_learner, torch_loaders):
+        for module in (torch_learner, loaders):
             monkeypatch.setattr(module, "perf_counter", lambda model=one.model: model.cache.item() + 5 * (model.cache.item() > 0))
         round = Round(trial=True)
         assert run(one, one.initial_weights(), round)["norm.num_batches_tracked"] == 2 and round.fraction == 7 / 10

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import sys
 
-from fog_learning.training.child import _at_most
+from fog_learning.training.process.child import _at_most
 
 
 def test_the_limit_lets_an_import_end_first(tmp_path, monkeypatch):

@@ -11,7 +11,7 @@ from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Cancel, Command, Delivered, Event, Failed, Joined, Peer, Ran, Rewound, Run, Save, Send, Started, Tag
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.compression.channel import CompressedClientChannel
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fog.aggregator import Aggregator

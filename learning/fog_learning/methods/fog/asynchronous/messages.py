@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_common.wire.types import AnyFloat, Round
 from fog_learning.protocols.buffered.messages import TurnUpdate
 

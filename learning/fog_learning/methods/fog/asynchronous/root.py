@@ -8,7 +8,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Delivered, Event, Joined, Left, Measure, Peer, Rewound, RoundRecord, Run, Send, Started
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_common.wire.types import FEW
 from fog_learning.core.evaluation_sums import credible, weighted_mean
 from fog_learning.methods.fog.asynchronous.messages import ClusterEmpty, ClusterUpdate

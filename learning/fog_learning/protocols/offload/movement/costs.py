@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from fog_common.facts import NodeLink
 from fog_common.runtime.machine import Numbers
+from fog_common.wire.facts import NodeLink
+from fog_learning.job.node_profile import USUAL_BYTE_J, USUAL_BYTES_S, USUAL_CORE_W
 from fog_learning.job.objectives import Prices
-from fog_learning.job.place import USUAL_BYTE_J, USUAL_BYTES_S, USUAL_CORE_W
 
 PARTS: Final = ("processing", "sending", "discarding")
 SPENT: Final = "cost/"

@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 from fog_common.errors import ConfigError
 from fog_learning.core.method import Headline
 from fog_learning.core.op_table import rows
-from fog_learning.job.idle import Idle
+from fog_learning.job.ineffective_keys import Idle
 from fog_learning.job.objectives import Prices
 from fog_learning.job.sections import Count, JobFile, Positive
 from fog_learning.protocols.offload.movement.messages import Flows, RowParcel, RowReport, Used

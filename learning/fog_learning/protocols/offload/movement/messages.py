@@ -6,9 +6,9 @@ from typing import Annotated
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from fog_common.facts import NodeLink
 from fog_common.runtime.machine import Ref, RowMessage
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
+from fog_common.wire.facts import NodeLink
 from fog_common.wire.types import MANY, Amount, Round, SlotNumber, Whole
 
 

@@ -12,7 +12,7 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Peer
 from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.row_movement import RowPlace
-from fog_common.wire.consent import Sharing, row_refusal
+from fog_common.wire.data.consent import Sharing, row_refusal
 from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.offload.movement.messages import RowNode, RowReport

@@ -17,8 +17,8 @@ from fog_common.errors import OpError
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import Weights
-from fog_learning.data.arrivals import arriving_rows
-from fog_learning.data.streams import stream
+from fog_learning.data.random_streams import stream
+from fog_learning.data.splits.arrivals import arriving_rows
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.local_loop import descend
 from fog_learning.training.optimizers import state_of

@@ -22,7 +22,6 @@ from typing import Final
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.facts import NodeLink
 from fog_common.runtime.machine import (
     WHOLE,
     Command,
@@ -44,7 +43,8 @@ from fog_common.runtime.machine import (
     Started,
     Tag,
 )
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
+from fog_common.wire.facts import NodeLink
 from fog_learning.job.objectives import Prices
 from fog_learning.protocols.offload.movement.costs import FLOW, PARTS, PLANNED, SPENT, processing_price, sending_price
 from fog_learning.protocols.offload.movement.messages import Flows, Lost, Portion, Portions, RowParcel, RowReport, Used

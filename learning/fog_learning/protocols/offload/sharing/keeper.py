@@ -28,7 +28,7 @@ from fog_common.runtime.machine import (
     WakeAt,
     Woke,
 )
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.protocols.offload.sharing.messages import GivenRows, SharedSet, slots_of_set
 
 PATIENCE_S: Final = 10.0

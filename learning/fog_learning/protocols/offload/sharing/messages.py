@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from fog_common.runtime.consent_gate import MayMove
+from fog_common.runtime.delivery.consent_gate import MayMove
 from fog_common.runtime.machine import PassedRows, Ref, RowMessage
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_common.wire.types import SlotNumber, Whole
 
 

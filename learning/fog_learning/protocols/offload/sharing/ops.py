@@ -14,11 +14,11 @@ import torch
 from torch import Tensor
 
 from fog_common.errors import OpError
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import Weights
-from fog_learning.data.streams import stream
+from fog_learning.data.random_streams import stream
 from fog_learning.protocols.offload.sharing.messages import sets_of
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.packed_rows import pack_rows, require_rows, rows_by_owner

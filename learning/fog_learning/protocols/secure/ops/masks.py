@@ -10,7 +10,7 @@ import msgspec
 import numpy as np
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
-from fog_common.sealing.primitives import PRIMITIVES
+from fog_common.crypto.primitives import PRIMITIVES
 from fog_learning.core.arrays import Arrays
 from fog_learning.privacy.noise import BLOCK, key_stream
 from fog_learning.protocols.secure.messages import Attempt, MemberKeys

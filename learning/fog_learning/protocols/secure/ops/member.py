@@ -16,10 +16,10 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from msgspec import Struct
 from msgspec.structs import replace
 
+from fog_common.crypto.cipher import NONCE_BYTES
 from fog_common.errors import OpError
-from fog_common.runtime.task_log import TaskLog
-from fog_common.sealing.cipher import NONCE_BYTES
-from fog_common.wire.inputs import ExampleSet
+from fog_common.runtime.checkpoints.task_log import TaskLog
+from fog_common.wire.data.inputs import ExampleSet
 from fog_learning.core.array_backend import ArrayBackend
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult

@@ -16,7 +16,7 @@ from fog_learning.core.array_backend import ArrayBackend
 from fog_learning.core.arrays import Array, Arrays, narrowed, widened
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 from fog_learning.protocols.tree.ops.consensus import stepped
 
 PULL: Final = "pull"

@@ -15,11 +15,11 @@ from torch.nn.functional import cross_entropy, linear
 import fog_learning
 from fog_common.errors import ConfigError
 from fog_common.files.store import MemoryFiles
-from fog_common.wire.serving import ExitHead
+from fog_common.wire.serving.deployment import ExitHead
 from fog_learning.core.job_checks.startable import check_startable
 from fog_learning.core.job_reader import job_from
 from fog_learning.data import load_dataset
-from fog_learning.data.exit_holdout import is_held
+from fog_learning.data.splits.exit_holdout import is_held
 from fog_learning.models import resolve_model
 from fog_learning.serving.exits.choice import chosen_exits
 from fog_learning.serving.exits.confidence import confidence

@@ -14,16 +14,16 @@ import onnxruntime
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.devices.forms import form_of
-from fog_agent.http.errors import HttpError
-from fog_agent.http.request import parse_request
+from fog_agent.worker.devices.formats import form_of
+from fog_agent.worker.http.request import parse_request
+from fog_agent.worker.request_errors import HttpError
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.inputs import InputColumn, Inputs, Scale
-from fog_common.wire.serving import Release, ServedColumn
+from fog_common.wire.data.inputs import InputColumn, Inputs, Scale
+from fog_common.wire.serving.deployment import Release, ServedColumn
 from fog_learning.core.job_reader import job_from
 from fog_learning.data import Dataset
-from fog_learning.data.encoding import encoded_rows
+from fog_learning.data.tables.encoding import encoded_rows
 from fog_learning.serving.export.blocks import exactly_cut
 from fog_learning.serving.export.evaluation import outputs_of
 from fog_learning.serving.export.files import ExportFiles, model_files

@@ -15,7 +15,7 @@ from onnx import ModelProto, TensorProto
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
 from fog_common.files.store import SPARE_BYTES, MemoryFiles
-from fog_common.wire.serving import Release, TensorSpec
+from fog_common.wire.serving.deployment import Release, TensorSpec
 from fog_learning.core.job_reader import job_from
 from fog_learning.serving.export.evaluation import RawRows, metrics
 from fog_learning.serving.export.source import check_claimed, export_source

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 import fog_learning
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.inputs import Inputs, Scale
-from fog_coordinator.state.operators import Operators
+from fog_common.wire.data.inputs import Inputs, Scale
+from fog_coordinator.security.operators import Operators
 from fog_learning.core.job_reader import job_from
 from fog_learning.data import load_dataset
 from fog_learning.data.scaling import inputs_of, own_scale

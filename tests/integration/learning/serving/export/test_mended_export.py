@@ -14,12 +14,12 @@ import pytest
 
 import foglearn
 from fog_common.disclosure import as_problem
-from fog_common.wire.projects import pinned_project
-from fog_coordinator.models.projects import project_digests
+from fog_common.wire.files.projects import pinned_project
+from fog_coordinator.registry.projects import project_digests
 from fog_learning.core.job_reader import job_from
 from fog_learning.serving.export.trial import TrialSession
-from fog_learning.training import export_trial
 from fog_learning.training.backends.learner import LearnerBackend
+from fog_learning.training.process import export_trial
 from support import exported_learners
 from support.exporting import Fleet
 
@@ -122,7 +122,7 @@ def test_the_project_of_an_export_must_be_trusted_and_outlives_its_job(fleet: Fl
     command = "model export m --project code --unsigned --set learner.arguments.fault=null"
     assert "is unsigned" in fleet.type(command, 1) and not fleet.version.exported_with
     fleet.type("job rm m-v1-float32")
-    monkeypatch.setattr("fog_agent.module_trust.ModuleTrust.project_refusal", lambda *arguments, **options: "")
+    monkeypatch.setattr("fog_agent.shared.module_trust.ModuleTrust.project_refusal", lambda *arguments, **options: "")
     fleet.type(command)
     shipped, core = pinned_project(fleet.version.exported_with["float32"]), fleet.world.coordinator.core
     fleet.type("job rm m-v1-float32")

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 import fog_learning
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.jobs import SourceInputs
-from fog_common.wire.inputs import Inputs, Scale
-from fog_common.wire.serving import Export, TensorSpec
+from fog_common.wire.data.inputs import Inputs, Scale
+from fog_common.wire.serving.deployment import Export, TensorSpec
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.model_card import read_card
 from fog_learning.models import MODELS, resolve_model

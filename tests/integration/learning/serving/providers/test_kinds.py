@@ -7,7 +7,7 @@ import onnxruntime
 import pytest
 
 from fog_common.errors import OpError
-from fog_common.wire.serving import ProviderState
+from fog_common.wire.serving.deployment import ProviderState
 from fog_learning.core.job_reader import job_from
 from fog_learning.serving.onnx_backend import OnnxBackend, built_providers, runtime_session
 from fog_learning.serving.providers import sessions

@@ -8,9 +8,9 @@ import pytest
 
 from fog_common.errors import OpError
 from fog_learning.core.job_reader import job_from
-from fog_learning.training import terminal
 from fog_learning.training.backends import learner
 from fog_learning.training.backends.learner import LearnerBackend
+from fog_learning.training.process import terminal
 from support.learner_jobs import PROJECT, learner_spec
 
 CODE = """\

@@ -9,13 +9,13 @@ import psutil
 import pytest
 
 from fog_common.errors import OpError
-from fog_common.program import child
-from fog_common.wire.inputs import Inputs
+from fog_common.system import child_process
+from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.job_reader import job_from
 from fog_learning.training.backends import learner
 from fog_learning.training.backends.learner import LearnerBackend
-from fog_learning.training.process import MOST_LINES
+from fog_learning.training.process.parent import MOST_LINES
 from support.learner_jobs import PROJECT, faulty_spec, learner_spec, line_of
 
 
@@ -103,7 +103,7 @@ def test_a_round_depends_on_slot_number_and_state_alone(tmp_path):
         round.state["calls"] = round.state.get("calls", 0) + 1
         return weights, {"torch": "torch" in sys.modules, "slots": self.context.slots}
     """
-    backend, spent = written(tmp_path, body, slots=(0, 1)), child.children_time()
+    backend, spent = written(tmp_path, body, slots=(0, 1)), child_process.children_time()
     assert backend.preflight() == [] and backend.examples.rows == {0: 200, 1: 250}
     outputs, numbers = trained(backend)
     assert numbers == {"train_torch": 0, "train_slots": 2, "examples": 200}
@@ -113,7 +113,7 @@ def test_a_round_depends_on_slot_number_and_state_alone(tmp_path):
     assert again["weights"].encode() == outputs["weights"].encode() and again["own"]["calls"] == 2
     draws = [trained(backend, number, slot)[0]["weights"]["w"][:2] for number, slot in ((1, 0), (2, 0), (1, 1))]
     assert len(set(np.concatenate(draws))) == 6
-    assert child.children_time() > spent
+    assert child_process.children_time() > spent
 
 
 def test_data_is_found_by_slot_from_another_working_folder(tmp_path, monkeypatch):

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from fog_common import buffers
-from fog_common.program.spill import SpillFolder
+from fog_common.files.spill import SpillFolder
 from fog_common.transfer import frames
 from fog_common.transfer import receiver as receiver_module
 from fog_common.transfer.endpoint import Endpoint, Transfer, TransferLimits

@@ -15,7 +15,7 @@ from fog_common.errors import OpError, WireError
 from fog_learning.compression.codecs.coding import decode, encode, scheme_of
 from fog_learning.compression.codecs.sparse import SAMPLE_STRIDE, largest
 from fog_learning.core.costs.codec_sizes import payload_bytes, size_of
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 from support.few import draws
 
 SHAPES = [(40, 3, 5, 5), (40,), (), (0, 3), (10, 130), (10,)]

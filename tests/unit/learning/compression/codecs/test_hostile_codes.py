@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from fog_common.errors import WireError
 from fog_learning.compression.codecs.coding import NUMBERED, decode, encode
 from fog_learning.compression.codecs.fields import varint
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 from support.few import draws
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")

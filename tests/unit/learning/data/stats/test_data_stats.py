@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.identity.authority import Authority
 from fog_common.wire.api.data_stats import ColumnStats, DataStats
-from fog_common.wire.data_stats import MIN_ROWS, NodeFigures, StatsAnswer, StatsQuery
+from fog_common.wire.data.data_stats import MIN_ROWS, NodeFigures, StatsAnswer, StatsQuery
 from fog_learning.data.stats.answer import _without_values
 from fog_learning.data.stats.measure import joined
 from fog_learning.job.sections import Data

@@ -12,11 +12,12 @@ import torch
 
 from fog_common.config import Document
 from fog_common.errors import ConfigError, OpError
-from fog_common.runtime.closed_rounds import PAGE, ClosedRounds
-from fog_common.runtime.delta_replicas import copy_of
+from fog_common.runtime.checkpoints.closed_rounds import PAGE, ClosedRounds
 from fog_common.runtime.machine import RoundRecord
+from fog_common.runtime.replicas.deltas import copy_of
 from fog_common.transfer.blobs import MemoryBlobs
-from fog_coordinator.placement.cost import buffer_period, sampled_period
+from fog_coordinator.planning.cost import buffer_period, sampled_period
+from fog_lab.campaigns.buffered import VALUES, BufferBook, CodedBufferBook, miscounted
 from fog_learning.compression.error_feedback import Residual
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.job_checks.unused_keys import warnings_in
@@ -25,7 +26,6 @@ from fog_learning.core.registry import plan_of
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.protocols.buffered.costs import traffic
 from fog_learning.protocols.buffered.ops import advance, difference
-from fog_sim.campaign.buffered import VALUES, BufferBook, CodedBufferBook, miscounted
 from fog_sim.replay import replay
 from support.backends import backend_for, first_of
 from support.few import few

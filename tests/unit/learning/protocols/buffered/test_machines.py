@@ -33,15 +33,15 @@ from fog_common.runtime.machine import (
     Woke,
 )
 from fog_common.runtime.ref_traversal import refs_in
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.compression.channel import CompressedClientChannel
 from fog_learning.compression.error_feedback import Residual
 from fog_learning.compression.follower import Follower
 from fog_learning.compression.messages import Delivery, Receipt
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import resolve_method
+from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.participation import lot
-from fog_learning.job.scheme import Scheme
 from fog_learning.protocols.buffered.evaluation import MOST_OPEN, TrainerEvaluations
 from fog_learning.protocols.buffered.messages import (
     MOST_BASES,

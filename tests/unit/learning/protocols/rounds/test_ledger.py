@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fog_common.runtime.machine import Blob, Close, Finish, Measure, RoundRecord
-from fog_learning.core.ledger import Ledger
+from fog_learning.core.round_log import Ledger
 from fog_learning.job.sections import Evaluation
 
 

@@ -5,10 +5,10 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.policy import Policy
+from fog_agent.shared.policy import Policy
+from fog_lab.testbed.secure_sum import SecureSum
 from fog_learning.core.arrays import Arrays
 from fog_learning.protocols.secure.messages import MaskedUpdate, MaskRequest
-from fog_sim.secure_sum import SecureSum
 
 
 def summing(rows, limit):

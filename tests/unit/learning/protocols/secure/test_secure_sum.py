@@ -8,8 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from fog_agent.worker.log_folder import LogFolder
+from fog_common.runtime.checkpoints.task_log import MemoryLog
 from fog_common.runtime.machine import Delivered
-from fog_common.runtime.task_log import MemoryLog
+from fog_lab.campaigns.private import PrivacyBook
+from fog_lab.testbed.secure_sum import HEAD, SecureSum
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.evaluation_sums import pooled, regression_part
 from fog_learning.core.job_reader import job_from
@@ -26,9 +28,7 @@ from fog_learning.protocols.secure.messages import (
     UnmaskRequest,
 )
 from fog_learning.protocols.secure.ops import member, shamir
-from fog_sim.campaign.private import PrivacyBook
 from fog_sim.keys import SimKeys
-from fog_sim.secure_sum import HEAD, SecureSum
 
 
 def summing(nodes, size=50, **options):

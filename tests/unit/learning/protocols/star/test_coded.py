@@ -11,14 +11,14 @@ import torch
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.delta_replicas import copy_of
 from fog_common.runtime.machine import Blob, Command, Delivered, Event, Finish, Measure, Ran, Run, Send
-from fog_common.runtime.slots import Slots
+from fog_common.runtime.replicas.deltas import copy_of
+from fog_common.wire.control.slots import Slots
 from fog_learning.compression.codecs.coding import encode
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import resolve_method
-from fog_learning.job.scheme import Scheme
+from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.star.messages import CodedUpdate
 from fog_learning.protocols.star.server import Server

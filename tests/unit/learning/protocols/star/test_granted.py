@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Delivered, Finish, Handle, Joined, Left, Ran, Run, Send, Started, Woke
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.core.registry import resolve_method
 from fog_learning.job.participation import Participation
 from fog_learning.job.sections import Stragglers

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Delivered, Failed, Finish, Handle, Joined, Measure, Ran, Run
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.core.evaluation_sums import pooled
 from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile, Stragglers

@@ -11,12 +11,12 @@ from itertools import count, pairwise
 import pytest
 from msgspec.structs import replace
 
+from fog_common.runtime.checkpoints.spool import WINDOW
 from fog_common.runtime.machine import Cast, Command, Delivered, Event, Handle, Joined, Left, Ran, Run, Send, WakeAt, Woke
-from fog_common.runtime.spool import WINDOW
 from fog_learning.job.participation import Participation
 from fog_learning.job.sections import Evaluation, Stragglers
-from fog_learning.protocols.rounds.resting import MISSED_ROUNDS, queue_length
 from fog_learning.protocols.rounds.sampling import ClientSampler
+from fog_learning.protocols.rounds.slow_members import MISSED_ROUNDS, queue_length
 from fog_learning.protocols.star.messages import RoundCall
 from support.fedavg_steps import ADA, BOB, CYD, opened, peer, update
 

@@ -24,7 +24,7 @@ from fog_common.runtime.machine import (
     WakeAt,
     Woke,
 )
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.job.sections import Stragglers
 from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update
 from fog_learning.protocols.star.server import Server

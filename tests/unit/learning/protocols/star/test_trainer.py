@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 from fog_common.errors import ConfigError
+from fog_common.runtime.checkpoints.spool import WINDOW
 from fog_common.runtime.machine import Blob, Delivered, Failed, Handle, Joined, Ran, Run, Save, Send, Started, WakeAt, Woke
 from fog_common.runtime.ref_traversal import refs_in
-from fog_common.runtime.slots import Slots
-from fog_common.runtime.spool import WINDOW
+from fog_common.wire.control.slots import Slots
 from fog_learning.core.registry import METHODS, resolve_method
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import JobFile, Stragglers

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fog_common.runtime.machine import Blob, Failed, Handle, Peer, Run
-from fog_common.runtime.slots import Slots
+from fog_common.wire.control.slots import Slots
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.sections import Stragglers
 from fog_learning.methods.fog.plan import Plan

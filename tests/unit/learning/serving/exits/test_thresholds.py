@@ -10,8 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.wire.serving import ExitHead, Export, Signature, StoredFile, TensorSpec
-from fog_learning.data.exit_holdout import is_held
+from fog_common.wire.serving.deployment import ExitHead, Export, Signature, StoredFile, TensorSpec
+from fog_learning.data.splits.exit_holdout import is_held
 from fog_learning.serving.exits.choice import chosen_exits, table_problem
 from fog_learning.serving.exits.table import exit_table
 

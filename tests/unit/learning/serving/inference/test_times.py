@@ -5,8 +5,8 @@ from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 
-from fog_common.wire.serving import ServedColumn
-from fog_learning.data.served_columns import cells
+from fog_common.wire.serving.deployment import ServedColumn
+from fog_learning.data.requests.served_columns import cells
 
 SEEN = ServedColumn("seen", "time")
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from fog_common.files.store import stored_file
-from fog_common.wire.serving import Export, ProviderState, Signature, TensorSpec
+from fog_common.wire.serving.deployment import Export, ProviderState, Signature, TensorSpec
 from fog_learning.serving.providers.child import plain_reason
 from fog_learning.serving.providers.choice import Providers, Source, candidates
 from fog_learning.serving.providers.process import ProviderError

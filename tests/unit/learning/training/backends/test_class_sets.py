@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_common.wire.findings import ClassSet
-from fog_common.wire.messages import WorkerState
+from fog_common.wire.control.messages import WorkerState
+from fog_common.wire.control.preflight_findings import ClassSet
 from fog_learning.core.job_reader import job_from
 from fog_learning.training.backends.torch import TorchBackend
 from support.stand_ins import StandIn, World

@@ -12,7 +12,7 @@ import torch
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.wire.messages import WorkerState
+from fog_common.wire.control.messages import WorkerState
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.torch_weights import Weights, encode
 from fog_learning.job.sections import JobFile

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from fog_common.errors import OpError
-from fog_common.wire.inputs import Inputs
+from fog_common.wire.data.inputs import Inputs
 from fog_learning.data import Columns, Dataset, load_dataset
 from fog_learning.job.sections import Data, Evaluation, GivenScale
 from fog_learning.training.backends.row_sources import Examples, SentRows

@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from fog_common.program.board import unused_gpu
-from fog_learning.training import child, gpu
+from fog_common.system.board import unused_gpu
+from fog_learning.training import gpu
 from fog_learning.training.backends import device
 from fog_learning.training.job_warnings import take_warnings
+from fog_learning.training.process import child
 from support.backends import JOB
 from support.boards import tree
 

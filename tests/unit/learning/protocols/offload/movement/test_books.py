@@ -9,10 +9,10 @@ from msgspec import convert
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Delivered, Event, Joined, Left
+from fog_lab.campaigns.moving_rows import RATE, CodedRowBook, RowBook
 from fog_learning.job.compression import Compression
 from fog_learning.job.participation import Participation
 from fog_learning.job.sections import Arrivals, Data, Evaluation, JobFile, Privacy, Stragglers, Train
-from fog_sim.campaign.moving_rows import RATE, CodedRowBook, RowBook
 from support.few import few
 from support.inline import Inline
 

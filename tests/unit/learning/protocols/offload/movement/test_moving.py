@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import OpError, Refused
 from fog_learning.core.torch_weights import Weights
-from fog_learning.data.arrivals import arrival_counts
+from fog_learning.data.splits.arrivals import arrival_counts
 from fog_learning.job.sections import Arrivals, Data, Privacy
 from fog_learning.protocols.offload.movement.row_ops import check_rows, receive_rows, train_interval
 from fog_learning.training.backends.torch import TorchBackend

@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from fog_common.facts import NodeLink
 from fog_common.runtime.machine import Blob, Delivered, Joined, Left, Peer, Ran, Run, Send, Started
+from fog_common.wire.facts import NodeLink
 from fog_learning.job.objectives import Prices
 from fog_learning.protocols.offload.movement.messages import Flows, RowNode, RowReport
 from fog_learning.protocols.offload.movement.planner import FlowPlanner

@@ -9,8 +9,8 @@ import pytest
 from scipy.optimize import minimize
 
 from fog_common.errors import ConfigError
+from fog_lab.papers.network_aware.theorems import random_links, saving, waiting
 from fog_learning.protocols.offload.movement.theory import capacity_for_wait, expected_overloads, offloading_value, shares_with_server
-from fog_sim.experiments.naware_theorems import random_links, saving, waiting
 
 
 @pytest.mark.parametrize(("rate", "wait"), [(10.0, 1.0), (6.0, 0.5), (40.0, 0.1)])

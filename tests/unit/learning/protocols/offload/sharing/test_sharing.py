@@ -10,10 +10,10 @@ import torch
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, OpError, Refused
-from fog_common.runtime.consent_gate import MayMove
+from fog_common.runtime.delivery.consent_gate import MayMove
 from fog_common.runtime.machine import Blob, Delivered, Joined, Started
-from fog_common.runtime.slots import Slots
-from fog_common.wire.consent import Circle, RowTerms, Sharer
+from fog_common.wire.control.slots import Slots
+from fog_common.wire.data.consent import Circle, RowTerms, Sharer
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import resolve_method
 from fog_learning.core.torch_weights import Weights

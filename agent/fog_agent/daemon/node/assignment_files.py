@@ -1,0 +1,104 @@
+"""The folder `assignments` of the agent's state: one file for the table of each job, one for the ends of jobs, and one for the coordinator's term.
+
+A file is the BLAKE3 of its body, and then the body: msgpack of `_Body`. The tables must come back exactly as they were signed, which JSON
+does not promise. Each job has a file of its own, so that the node can forget a job on a full disk.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from blake3 import blake3
+from msgspec import Raw, Struct
+
+from fog_agent.daemon.assignments import Stored
+from fog_common.compat.formats import FORMAT, check_format
+from fog_common.ids import is_id
+from fog_common.system.durable_files import sync_folder, write_durably
+from fog_common.wire.control.messages import DesiredJob
+from fog_common.wire.control.retained_jobs import JobEnd
+from fog_common.wire.types import Whole
+
+log = logging.getLogger(__name__)
+
+ENDS: Final = "jobs.ended"
+TERM: Final = "coordinator.term"
+"""No job has these names."""
+DIGEST_BYTES: Final = 32
+
+
+class _Body(Struct):
+    format_version: Any
+    owner: str = ""
+    """`FLEET/NODE`; the folder may have served a node that has since joined another fleet."""
+    content: Raw = Raw()
+
+
+class AssignmentFiles:
+    def __init__(self, state_dir: Path, fleet: str, node: str) -> None:
+        self._folder, self._owner = state_dir / "assignments", f"{fleet}/{node}"
+
+    def read(self) -> Stored:
+        """A file that is damaged, or is another node's, is renamed to `NAME.damaged`. FormatError for an unknown version, which stays."""
+        try:
+            jobs = sorted(filter(is_id, os.listdir(self._folder)))
+        except OSError:
+            return Stored()
+        tables = tuple(table for job in jobs if (table := self._read(job, DesiredJob)) is not None)
+        return Stored(tables, self._read(ENDS, tuple[JobEnd, ...]) or (), self._read(TERM, Whole) or 0)
+
+    def write_table(self, job: str, table: DesiredJob | None) -> str:
+        """None deletes it. Returns why that has failed; '' once it is durable."""
+        return self._write(job, table)
+
+    def write_ends(self, ends: tuple[JobEnd, ...]) -> str:
+        """Returns as `write_table`."""
+        return self._write(ENDS, ends)
+
+    def write_term(self, term: int) -> None:
+        if why := self._write(TERM, term):
+            log.warning("the coordinator's term cannot be stored, and holds until this agent ends error=%s", why)
+
+    def _read(self, name: str, type: Any) -> Any:
+        path = self._folder / name
+        try:
+            data = path.read_bytes()
+            if blake3(data[DIGEST_BYTES:]).digest() != data[:DIGEST_BYTES]:
+                raise ValueError("its checksum is wrong")
+            body = msgspec.msgpack.decode(data[DIGEST_BYTES:], type=_Body)
+            check_format(str(path), body.format_version)
+            if body.owner != self._owner:
+                raise ValueError(f"it belongs to {body.owner}")
+            content = msgspec.msgpack.decode(body.content, type=type)
+            if isinstance(content, DesiredJob) and content.job != name:
+                raise ValueError(f"it belongs to the job {content.job}")
+            return content
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError, msgspec.MsgspecError) as error:
+            log.warning("assignment unreadable, set aside path=%s error=%s", path, error)
+            with suppress(OSError):
+                os.replace(path, path.with_name(f"{name}.damaged"))
+            return None
+
+    def _write(self, name: str, content: object) -> str:
+        path = self._folder / name
+        try:
+            if content is None:
+                with suppress(FileNotFoundError):
+                    path.unlink()
+                    sync_folder(self._folder)
+                return ""
+            if not self._folder.is_dir():
+                self._folder.mkdir(mode=0o700)
+                sync_folder(self._folder.parent)
+            body = msgspec.msgpack.encode(_Body(FORMAT, self._owner, Raw(msgspec.msgpack.encode(content))))
+            write_durably(path, blake3(body).digest() + body)
+        except OSError as error:
+            return error.strerror or str(error)
+        return ""

@@ -1,0 +1,32 @@
+"""Statistics of a data set. A child process measures and seals them, because the daemon imports neither numpy nor cryptography."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+import msgspec
+
+from fog_agent.daemon.node.short_child import run_module
+from fog_agent.shared.config import AgentConfig, datasets
+from fog_common.errors import ConfigError
+from fog_common.wire.data.data_stats import StatsAnswer, StatsOrder, StatsQuery
+from fog_common.wire.text import printable
+
+
+def measure_later(config: AgentConfig, query: StatsQuery, on_event: Callable[[StatsAnswer], None]) -> None:
+    threading.Thread(target=lambda: on_event(_measured(config, query)), name="data stats", daemon=True).start()
+
+
+def _measured(config: AgentConfig, query: StatsQuery) -> StatsAnswer:
+    try:
+        if (path := datasets(config).get(query.ask.data)) is None:
+            raise ConfigError("it has no such data set")
+        identity = () if config.identity is None else msgspec.structs.astuple(config.identity)
+        order = StatsOrder(config.node, query, path, "class_counts" in config.policy.withhold, identity)
+        output, failure = run_module("fog_learning.data.stats.answer", given=msgspec.msgpack.encode(order))
+        if failure:
+            raise ConfigError(f"its reader has ended: {failure.unsealed}")
+        return msgspec.msgpack.decode(output, type=StatsAnswer)
+    except (ConfigError, msgspec.MsgspecError, UnicodeError) as error:
+        return StatsAnswer(config.node, query.ask.ticket, refusal=printable(str(error), 500))

@@ -1,0 +1,139 @@
+"""The agent's folder: its lock, which keeps a second daemon out, and the incarnations and ports, which must survive a crash."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import shutil
+from collections.abc import Collection, Mapping
+from itertools import count
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec import Struct
+
+from fog_agent.daemon.node.logfile import LogFile
+from fog_agent.shared.state_files import encode_state, read_state
+from fog_common.compat.formats import FormatError
+from fog_common.errors import ConfigError, Refused
+from fog_common.system.disk import NO_ROOM, is_full
+from fog_common.system.durable_files import write_durably
+from fog_common.system.ports import free_port
+
+if TYPE_CHECKING:
+    from fog_common.files.store import FileStore
+
+SUBMITTED: Final = "submitted.json"
+PORTS: Final = "ports.json"
+
+
+class JobPort(Struct, frozen=True):
+    port: int
+    configured: int
+    """`http.port` at the time; with another one the job gets a new port."""
+
+
+def with_port(ports: Mapping[str, JobPort], job: str, configured: int, wanted: Collection[str]) -> dict[str, JobPort]:
+    """`ports` with one for `job`: its own, or the first that none of the jobs has that are `wanted` on this node."""
+    if job in ports and ports[job].configured == configured:
+        return dict(ports)
+    taken = {each.port for name, each in ports.items() if name in wanted and each.configured == configured}
+    port = next(port for port in (count(configured) if configured else iter(free_port, 0)) if port not in taken)
+    return {name: each for name, each in ports.items() if each.port != port} | {job: JobPort(port, configured)}
+
+
+class StateDir:
+    """The folder, locked until close(). ConfigError if the folder cannot be used or is of a newer version, Refused if another daemon uses it."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._lock: Any = None
+        self._path = folder / "incarnations.json"
+        try:
+            self._hold()
+        except OSError as error:
+            if error.errno not in NO_ROOM:
+                raise ConfigError(f"state_dir: cannot use {folder}: {error.strerror}; choose a folder that this user may write") from None
+        try:
+            self.submitted = read_state(folder / SUBMITTED, dict[str, float]) or {}
+            """Job -> time of submission of the one whose files are here."""
+            self._ports = read_state(folder / PORTS, dict[str, JobPort]) or {}
+            self.incarnations()
+        except FormatError:
+            self.close()
+            raise
+
+    def _hold(self) -> None:
+        """Make the folder and lock it, unless that is done: a full disk puts it off until there is room. OSError, Refused."""
+        if self._lock is not None:
+            return
+        self.folder.mkdir(parents=True, exist_ok=True, mode=0o750)
+        lock = open(self.folder / "agent.lock", "a+b", buffering=0)  # noqa: SIM115 - held until close()
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            lock.seek(0)
+            owner = lock.read().decode(errors="replace").strip() or "?"
+            lock.close()
+            raise Refused(f"{self.folder} is in use by the agent with pid {owner}; give each agent its own state_dir, or stop the other") from None
+        self._lock = lock
+        with contextlib.suppress(OSError):  # the pid serves only the sentence above
+            lock.truncate(0)
+            lock.write(f"{os.getpid()}\n".encode())
+
+    def trouble(self) -> str:
+        """Why nothing can be stored here at present, for a person; '' if there is room. Refused if another daemon has taken the folder."""
+        with contextlib.suppress(OSError):
+            self._hold()
+        if self._lock is not None and not is_full(self.folder):
+            return ""
+        return f"the disk of its state folder {self.folder} is full, so it cannot start jobs or save checkpoints; free some space there"
+
+    def files(self) -> FileStore:
+        """The stored files; imported here, because most agents never need any."""
+        from fog_common.files.folder import FileFolder
+
+        return FileFolder.under(self.folder)
+
+    def incarnations(self) -> dict[str, int]:
+        """Job -> highest incarnation ever started here. A damaged file is set aside; the coordinator's floor still holds."""
+        return read_state(self._path, dict[str, int]) or {}
+
+    def save_incarnations(self, incarnations: dict[str, int]) -> None:
+        """Durable when it returns. OSError if the disk is full."""
+        self._write(self._path, incarnations)
+
+    def claim(self, job: str, submitted_at: float) -> None:
+        """Note durably which job of this name the files belong to. OSError if the disk is full, or files of another one cannot be deleted."""
+        known = self.submitted.get(job)
+        if known == submitted_at:
+            return
+        if known is not None and (self.folder / "jobs" / job).exists():  # `forget` has failed
+            shutil.rmtree(self.folder / "jobs" / job)
+        self._write(self.folder / SUBMITTED, {**self.submitted, job: submitted_at})
+        self.submitted[job] = submitted_at
+
+    def port(self, job: str, configured: int, wanted: Collection[str]) -> int:
+        """The HTTP port of a serving job, as `with_port` chooses it. It survives this process, unless the disk is full."""
+        self._ports = with_port({name: each for name, each in self._ports.items() if name in self.submitted}, job, configured, wanted)
+        with contextlib.suppress(OSError):
+            self._write(self.folder / PORTS, self._ports)
+        return self._ports[job].port
+
+    def _write(self, path: Path, content: object) -> None:
+        self._hold()
+        write_durably(path, encode_state(content))
+
+    def forget(self, job: str) -> None:
+        """Remove the Saves, blobs and logs of a job, as far as possible."""
+        shutil.rmtree(self.folder / "jobs" / job, ignore_errors=True)
+        if not os.path.exists(self.folder / "jobs" / job) and self.submitted.pop(job, None) is not None:
+            with contextlib.suppress(OSError):
+                self._write(self.folder / SUBMITTED, self.submitted)
+        LogFile(self.folder, job).remove()
+
+    def close(self) -> None:
+        if self._lock is not None:
+            self._lock.close()
+            self._lock = None

@@ -1,0 +1,46 @@
+"""The child process that opens the sealed pieces of a stored file, because the daemon does not import cryptography."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+from msgspec import Struct
+
+from fog_agent.daemon.node.short_child import run_module
+from fog_common.errors import ConfigError
+from fog_common.identity.config import IdentityConfig
+
+
+class Unsealed(Struct, frozen=True):
+    """The child for a file has ended."""
+
+    digest: str
+    why: str = ""
+    """Not '': why some pieces were not opened."""
+
+
+def unseal_later(identity: IdentityConfig, state_dir: Path, digest: str, on_event: Callable[[Unsealed], None]) -> None:
+    def work() -> None:
+        output, failure = run_module(__name__, str(state_dir), digest, identity.ca, identity.certificate, identity.key)
+        on_event(Unsealed(digest, f"its pieces cannot be opened: {failure}" if failure else output.decode(errors="replace")))
+
+    threading.Thread(target=work, name="sealed pieces", daemon=True).start()
+
+
+def _unseal(state_dir: str, digest: str, *identity: str) -> str:
+    """Returns `Unsealed.why`."""
+    from fog_common.files.folder import FileFolder
+    from fog_common.files.sealed import PieceOpener, open_spool
+    from fog_common.identity.keyring import Keyring
+
+    try:
+        return open_spool(FileFolder.under(Path(state_dir)), digest, PieceOpener(Keyring.read(IdentityConfig(*identity))))
+    except ConfigError as error:
+        return str(error)
+
+
+if __name__ == "__main__":
+    sys.stdout.write(_unseal(*sys.argv[1:]))

@@ -1,0 +1,215 @@
+"""Forks workers from one process that has imported torch already: 16 of them in 0.3 s instead of 17 s, at a fraction of the memory.
+
+    python -m fog_agent.daemon.process.spawner --socket PATH        (prints `ready`; ends, with its workers, when its standard input closes)
+
+A spawner serves one agent (`warm_spawner: true`), or several on one machine, as in a demo (`spawner: PATH`). It stays single-threaded,
+because a fork inherits the locks of other threads for ever. The protocol is in fog_agent.daemon.process.forked.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import gc
+import importlib.util
+import os
+import selectors
+import signal
+import socket
+import sys
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from fog_agent.daemon.process.forked import ANSWER, REQUEST, address
+from fog_common.system.tether import die_with_parent, go_first
+
+
+class Spawner:
+    """One listening socket, one connection per worker, one child per connection."""
+
+    def __init__(self, path: str, work: Callable[[int], int], parent_fd: int) -> None:
+        self._work = work
+        self._path = path
+        self._pid = os.getpid()
+        self._selector = selectors.DefaultSelector()
+        self._children: dict[int, socket.socket] = {}
+        self._pids: dict[socket.socket, int] = {}
+        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(path)
+        before = os.umask(0o077)  # only this user may connect
+        try:
+            with address(path) as short:
+                self._listener.bind(short)
+        finally:
+            os.umask(before)
+        self._listener.listen(256)
+        self._listener.setblocking(False)
+        self._alarm, wake = socket.socketpair()
+        self._alarm.setblocking(False)
+        wake.setblocking(False)
+        self._wake = wake
+        signal.set_wakeup_fd(wake.fileno(), warn_on_full_buffer=False)
+        signal.signal(signal.SIGCHLD, lambda number, frame: None)
+        signal.signal(signal.SIGTERM, lambda number, frame: None)
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        self._selector.register(self._listener, selectors.EVENT_READ)
+        self._selector.register(self._alarm, selectors.EVENT_READ)
+        self._selector.register(parent_fd, selectors.EVENT_READ)
+        self._parent_fd = parent_fd
+
+    def run(self) -> None:
+        """Run until the parent's pipe closes or SIGTERM comes, then kill all children."""
+        try:
+            while True:
+                for key, _ in self._selector.select():
+                    if key.fileobj is self._listener:
+                        self._accept()
+                    elif key.fileobj is self._alarm:
+                        if signal.SIGTERM in self._alarm.recv(4096):
+                            return
+                        self._reap()
+                    elif key.fileobj == self._parent_fd:
+                        if not os.read(self._parent_fd, 4096):
+                            return
+                    elif isinstance(key.fileobj, socket.socket) and key.fileobj.fileno() >= 0:
+                        self._hear(key.fileobj)
+        finally:
+            signal.set_wakeup_fd(-1)
+            for pid in self._children:
+                _kill(pid)
+            with contextlib.suppress(OSError):
+                os.unlink(self._path)
+
+    def _accept(self) -> None:
+        with contextlib.suppress(BlockingIOError):
+            line, _ = self._listener.accept()
+            line.setblocking(True)
+            self._selector.register(line, selectors.EVENT_READ)
+
+    def _hear(self, line: socket.socket) -> None:
+        """Take a request, or the end of a connection."""
+        try:
+            request, fds, _, _ = socket.recv_fds(line, 64, 2)
+        except OSError:
+            request, fds = b"", []
+        if request == REQUEST and len(fds) == 2 and line not in self._pids:
+            self._fork(line, *fds)
+        elif (pid := self._pids.get(line)) is not None:  # the daemon is gone, or kills the worker
+            self._selector.unregister(line)
+            _kill(pid)
+        else:
+            self._drop(line)
+        for fd in fds:
+            os.close(fd)
+
+    def _fork(self, line: socket.socket, sock_fd: int, log_fd: int) -> None:
+        try:
+            pid = os.fork()
+        except OSError as error:
+            print(f"cannot fork: {error}", file=sys.stderr)  # noqa: T201
+            self._drop(line)
+            return
+        if pid == 0:
+            self._be_worker(sock_fd, log_fd)
+        self._children[pid], self._pids[line] = line, pid
+        with contextlib.suppress(OSError):
+            line.sendall(ANSWER.pack(b"P", pid))
+
+    def _be_worker(self, sock_fd: int, log_fd: int) -> None:
+        """Run the worker in the child; never returns."""
+        code = 1
+        try:
+            die_with_parent(self._pid)
+            go_first()
+            os.setsid()
+            signal.set_wakeup_fd(-1)
+            for number in (signal.SIGCHLD, signal.SIGTERM):
+                signal.signal(number, signal.SIG_DFL)
+            self._selector.close()
+            for sock in (self._listener, self._alarm, self._wake, *self._pids):
+                sock.close()
+            nothing = os.open(os.devnull, os.O_RDONLY)
+            os.dup2(nothing, 0)
+            os.dup2(log_fd, 1)
+            os.dup2(log_fd, 2)
+            for fd in {nothing, log_fd} - {0, 1, 2}:
+                os.close(fd)
+            code = self._work(sock_fd)
+        except SystemExit as end:
+            code = end.code if isinstance(end.code, int) else 1
+        except BaseException:
+            traceback.print_exc()
+        finally:
+            with contextlib.suppress(Exception):
+                sys.stderr.flush()
+            os._exit(code)
+
+    def _reap(self) -> None:
+        while True:
+            try:
+                pid, status = os.waitpid(-1, os.WNOHANG)
+            except ChildProcessError:
+                return
+            if pid == 0:
+                return
+            line = self._children.pop(pid, None)
+            if line is not None:
+                del self._pids[line]
+                with contextlib.suppress(OSError):
+                    line.sendall(ANSWER.pack(b"X", os.waitstatus_to_exitcode(status)))
+                self._drop(line)
+
+    def _drop(self, line: socket.socket) -> None:
+        with contextlib.suppress(KeyError, ValueError):
+            self._selector.unregister(line)
+        line.close()
+
+
+def warm_up() -> None:
+    """Import the modules of every worker, without starting a thread."""
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # otherwise numpy starts threads, which do not survive a fork
+    gc.disable()  # imports make many objects, and all of them stay
+    import fog_agent.worker.threads  # noqa: F401
+
+    if importlib.util.find_spec("torch") is not None:
+        import torch
+
+        torch.set_num_threads(1)
+        for module in ("backends.torch", "backends.speed", "ops"):
+            importlib.import_module(f"fog_learning.training.{module}")
+        importlib.import_module("fog_learning.core.registry").METHODS.load()
+    gc.collect()
+    gc.freeze()  # otherwise the collector touches, and so copies, every shared page
+    gc.enable()
+
+
+def _kill(pid: int) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGKILL)
+
+
+def _work(fd: int) -> int:
+    from fog_agent.worker import threads as worker
+
+    return worker.main(fd)
+
+
+def main(argv: list[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(prog="python -m fog_agent.daemon.process.spawner", description="Forks workers for the agents of one machine.")
+    parser.add_argument("--socket", required=True, type=Path, help="Unix socket to listen on")
+    arguments: Any = parser.parse_args(argv)
+    spawner = Spawner(str(arguments.socket), _work, sys.stdin.fileno())  # it listens already: an early client waits in the backlog
+    warm_up()
+    print("ready", flush=True)  # noqa: T201 - the parent waits for this line
+    try:
+        spawner.run()
+    except OSError as error:  # each worker needs a connection here
+        sys.exit(f"the spawner and its workers end: {error.strerror or error}")
+    return 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

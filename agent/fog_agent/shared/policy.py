@@ -1,0 +1,283 @@
+"""The node's own word: which jobs may run here, with whom its rows are shared, and how much a day may cost. Pure; on top of what the coordinator decides.
+
+    policy:
+      operators: [ada]                       # whose jobs
+      jobs: [gait-*]                         # by name
+      methods: [NAME, …]                     # of learning
+      rows_to: {sites: [hall-2]}             # who may get rows of this node …
+      rows_from: {nodes: [pi-1, pi-2]}       # … and whose rows may come here, for a job that shares them
+      activations_to: {nodes: [cloud-1]}     # who may get activations of its inference requests, if not those of rows_to
+      datasets: {gait: {rows_to: {}}}        # the same for one data set
+      withhold: [class_counts, rating]       # figures about its rows that do not leave the node
+      secure_aggregation: true               # it trains only in such jobs
+      privacy_budgets: {gait: {epsilon: 8}}  # what all jobs together may spend of a data set
+      day: {bytes: 2e9, hours: 8}
+      month: {bytes: 5e8}                    # all that its link carries for foglearn
+      max_kbit: 500                          # of training and downloads
+      modules: {keys: [ssh-ed25519 AAAA…]}   # whose shipped code may run here
+
+A key that is left out allows all, except `capture` and `modules`. The last alone also holds against a forged coordinator: operators, sites and tables are its word.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from fog_agent.shared.capture_config import CapturePolicy
+from fog_agent.shared.module_trust import ModuleTrust
+from fog_agent.shared.traffic_budget import MonthLimits
+from fog_agent.shared.training_policy import TrainingPolicy
+from fog_common.errors import ConfigError
+from fog_common.ids import Id
+from fog_common.privacy.budget import PrivacyBudget
+from fog_common.wire.control.messages import DesiredJob
+from fog_common.wire.control.peers import groups_on
+from fog_common.wire.data.consent import RowPolicies, RowPolicy, RowTerms, Sharer, Statistic, request_refusal, row_refusal
+from fog_common.wire.files.modules import pinned_modules
+from fog_common.wire.files.projects import STRATEGY_BARRED, job_projects
+from fog_common.wire.text import printable
+
+Pattern = Annotated[str, Meta(pattern=r"^[a-z0-9*-]{1,32}\Z", description="a job name, in which * matches any characters")]
+Most = Annotated[float, Meta(gt=0, le=1e18)]
+HEADS: Final = "policy in its agent's configuration"
+
+
+class DayLimits(Struct, frozen=True, forbid_unknown_fields=True):
+    """Limits on what the workers of this node may use in 24 hours."""
+
+    bytes: Most | None = None
+    """The payload in bytes that the workers may send and receive, including the files that are fetched for them. `null` means no limit."""
+    joules: Most | None = None
+    """The energy in joules that the node may use while a worker runs. It needs an energy sensor or model. `null` means no limit."""
+    hours: Annotated[float, Meta(gt=0, le=24)] | None = None
+    """The hours during which a worker may run. `null` means no limit."""
+
+
+class SecureAggregationPolicy(Struct, frozen=True, forbid_unknown_fields=True):
+    max_row_share: Annotated[float, Meta(gt=0, le=1)] | None = None
+    """The largest share of a sum's rows that may come from this node, such as 0.5. A sum hardly hides an update with more. The node sends no update
+    if the share could exceed this after the drop-outs that its group allows. `null` means no limit."""
+
+
+class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    operators: tuple[Id, ...] | None = None
+    """The users whose jobs may run here. `null` allows all."""
+    jobs: tuple[Pattern, ...] | None = None
+    """The names of the jobs that may run here, in which `*` matches any characters. `null` allows all. `fogctl data stats` counts as a
+    job named `stats`."""
+    methods: tuple[str, ...] | None = None
+    """The learning methods that may run here. `null` allows all. `fogctl data stats` counts as the method `stats`."""
+    withhold: tuple[Statistic, ...] = ()
+    """What the node keeps to itself. `class_counts` withholds the number of samples in each class, and the confusion counts of a federated
+    evaluation. `rating` withholds the model's metrics on the node's held-out data (with `evaluation.where: federated` under `fedavg`, `fog`,
+    `gossip`, `fcddt`, `centralized` or `network_aware`), so the job's metrics come from the other nodes. `own_model` withholds the node's
+    personalised model, which is written to `models` in the state folder instead. `data_stats` withholds everything that `fogctl data stats` asks for.
+    `drift` switches the measurement of drift off. `rating` also covers a served model's accuracy and the gate on labels.
+
+    The number of samples, the class names, the training loss and the updates still leave the node, and an update can reveal which classes it was
+    trained on.
+    """
+    day: DayLimits = DayLimits()
+    """Limits on what the workers may use in 24 hours. The day begins when the first worker starts, and restarting the agent begins a new one.
+
+    At a limit, all workers stop and the node refuses jobs. Tasks that can move do so, rounds continue without the others, and a job that has not
+    started fails. On the next day the workers resume from their last checkpoints.
+    """
+    month: MonthLimits = MonthLimits()
+    """A limit on all bytes of the node in a month. The count survives restarts. At the limit, training and downloads stop until the next month,
+    while serving and heartbeats go on."""
+    max_kbit: Annotated[float, Meta(ge=16, le=1e9)] | None = None
+    """The rate in kbit/s that training and downloads may use in each direction, all together. Heartbeats and serving are not limited. `null`
+    means no limit."""
+    logs: bool | None = None
+    """Whether operators may read the logs of this node's workers with `fogctl job logs --node`. A log can contain values from the node's data,
+    and travels unsealed. `null` allows it unless the node has a privacy budget or the job has `privacy.dp`."""
+    modules: ModuleTrust = ModuleTrust()
+    """The shipped code (projects and modules) that may run here. Nothing is trusted by default. Trusted code runs with all the rights of the
+    worker."""
+    secure_aggregation: bool | SecureAggregationPolicy = False
+    """If `true`, the node trains only in jobs with `privacy.secure_aggregation`. Give a section instead to also set `max_row_share`."""
+    privacy_budgets: dict[str, PrivacyBudget] = {}  # noqa: RUF012 - msgspec copies it
+    """Maps the name of a data set to the ε that all jobs together may spend of it, as in `{gait: {epsilon: 8}}`. The node then uses this data set
+    only to train and evaluate with `privacy.dp` per row, reports no statistics of it, and runs no Learner without `privacy.dp`.
+    `fog-agent ledger --create` begins the ledger that a budget needs."""
+    capture: CapturePolicy = CapturePolicy()
+    """The requests that this node may keep, so that they can be labelled and trained on here. Nothing is kept by default."""
+    training: TrainingPolicy = TrainingPolicy()
+    """When training on this node pauses or slows down. Serving goes on."""
+
+    def refusal(self, node: str, desired: DesiredJob) -> str:
+        """The first reason for which the job may not run on this node as it is placed now; '' if it may."""
+        if why := self._name_refusal(desired.user, desired.job, _section(desired.spec, "method").get("name")):
+            return why
+        if why := self._module_refusal(node, desired) or self._chain_refusal(node, desired) or self._privacy_refusal(node, desired):
+            return why
+        return self._row_refusal(node, desired) if self.rows != RowPolicies() and _section(desired.spec, "privacy").get("share_samples") else ""
+
+    def stats_refusal(self, user: str, data: str = "") -> str:
+        """Why the user gets no statistics of the node's data sets; '' if it does. The query counts as a job whose name and method are `stats`."""
+        if data in self.privacy_budgets:
+            return f"data set {data} has a privacy budget, and statistics would get no noise ({HEADS})"
+        return f"this node withholds data_stats ({HEADS})" if "data_stats" in self.withhold else self._name_refusal(user, "stats", "stats")
+
+    def _name_refusal(self, user: str, job: str, method: object) -> str:
+        if self.operators is not None and user not in self.operators:
+            return f"this node accepts no jobs from {printable(user or 'unknown', 64)} (operators: {_list(self.operators)}; {HEADS})"
+        if self.jobs is not None and not any(fnmatchcase(job, pattern) for pattern in self.jobs):
+            return f"this node accepts only jobs named {_list(self.jobs)} ({HEADS})"
+        if self.methods is not None and method not in self.methods:
+            return f"this node accepts only jobs with the methods {_list(self.methods)} ({HEADS})"
+        return ""
+
+    def _module_refusal(self, node: str, desired: DesiredJob) -> str:
+        try:
+            modules, projects = pinned_modules(desired.spec), job_projects(desired.spec)
+        except ConfigError as error:
+            return str(error)
+        for section, code in projects.items():
+            project = code.shipped if code.needed_by(roles_on(desired, node)) else None
+            if project is not None and (why := self.modules.project_refusal(project, verify=False)):
+                return f"{STRATEGY_BARRED}: {why}" if section == "strategy" else why
+        needed = (modules[group] for group in groups_on(desired.placement.tasks, node) if group in modules)
+        return next((why for module in needed if (why := self.modules.refusal(module, verify=False))), "")
+
+    def _privacy_refusal(self, node: str, desired: DesiredJob) -> str:
+        """The worker compares the job with what is left of a budget, once it knows the number of rows."""
+        spec, tasks = desired.spec, [peer for peer in desired.placement.tasks if peer.node == node]
+        privacy, data, model = (_section(spec, name) for name in ("privacy", "data", "model"))
+        trains = "registry" not in model and any(peer.slot >= 0 for peer in tasks)
+        if self.secure_aggregation and trains and privacy.get("secure_aggregation", False) is False:
+            return f"this node trains only with secure aggregation; add `privacy: {{secure_aggregation: true}}` to the job ({HEADS})"
+        if not self.privacy_budgets or desired.deployment is not None:
+            return ""
+        views = [_section(holder, "views") for holder in (data, _section(spec, "method"))]
+        named = [
+            data.get("name", "digits"),
+            _section(data, "public").get("name"),
+            *(_section(each, name).get("data") for each in views for name in each),
+        ]
+        runs_code = "learner" in spec or _section(model, "card").get("learner")
+        if trains and "retrain" in spec and not runs_code and named[0] not in self.privacy_budgets:
+            return f"captured examples count against a privacy budget here; set data.name to one of {_list((*self.privacy_budgets,))} ({HEADS})"
+        if (name := next((name for name in self.privacy_budgets if runs_code or name in named), None)) is None:
+            return ""
+        evaluation, remedy = _section(spec, "evaluation"), ""
+        evaluates = any(peer.role == "rater" or (peer.task == desired.placement.root and evaluation.get("by", "root") == "root") for peer in tasks)
+        if "registry" in model:
+            remedy = "an export measures rows without noise, so choose another node"
+        elif not (dp := _section(privacy, "dp")) or dp.get("unit", "row") != "row":
+            remedy = "train with `privacy: {dp: {epsilon: …}}`, per row"
+        elif not (runs_code or data.get("local")):
+            remedy = "set data.local: true, because a partition lets one row move others"
+        elif evaluates and evaluation.get("where", "central") == "central":
+            remedy = "a central evaluation has no noise, so place it on another node, or set `evaluation: {where: federated}`"
+        return remedy and f"data set {name} has a privacy budget ({HEADS}); {remedy}"
+
+    def _chain_refusal(self, node: str, desired: DesiredJob) -> str:
+        """Why requests may not take the way that the coordinator has chosen for them. It knows the policy, and chooses no such way."""
+        if desired.deployment is None or self.rows == RowPolicies():
+            return ""
+        own = self.with_right(True)
+        sharers = {peer.task: Sharer(peer.node, peer.site, own if peer.node == node else RowTerms()) for peer in desired.placement.tasks}
+        chains = [chain for release in desired.deployment.releases if release.split is not None for chain in release.split.chains]
+        own_entry = next((peer.task for peer in desired.placement.tasks if peer.node == node and peer.role != "segment"), "")
+        for chain, hop in [(each, hop) for each in chains for hop in each.hops]:  # an entry takes any chain that it is told, whatever its name
+            entry, receiver = sharers.get(own_entry or chain.entry, Sharer("", "")), sharers.get(hop.task, Sharer("", ""))
+            if why := request_refusal(entry, self.rows if entry.node == node else RowPolicies(), receiver, inputs=hop.first == 0):
+                return f"{'activations' if hop.first else 'inputs'} of {entry.node or chain.entry} may not go to {receiver.node or hop.task}: {why}"
+        return ""
+
+    def _row_refusal(self, node: str, desired: DesiredJob) -> str:
+        """Why rows may not move as the job needs it. Where they move by pairs of nodes, the job does without the pairs that are refused."""
+        from fog_learning.job.sections import Data
+
+        data = msgspec.convert(_section(desired.spec, "data"), Data)
+        if data.moves:
+            return ""
+        own = self.of(data.name)
+        places = dict(_places(desired))
+
+        def sharer(name: str) -> Sharer:
+            return Sharer(name, places.get(name, ""), own.with_right(True) if name == node else RowTerms())
+
+        owners = dict.fromkeys(peer.node for peer in desired.placement.tasks if peer.slot >= 0)
+        for sender, receiver in ((sender, receiver) for receiver in _gather(desired) for sender in owners if node in (sender, receiver)):
+            if why := row_refusal(True, sharer(sender), sharer(receiver)):
+                return f"samples of {sender} may not go to {receiver}: {why}"
+        return ""
+
+    @property
+    def max_bytes_per_s(self) -> float | None:
+        return None if self.max_kbit is None else 125.0 * self.max_kbit
+
+    @property
+    def max_row_share(self) -> float | None:
+        return None if isinstance(self.secure_aggregation, bool) else self.secure_aggregation.max_row_share
+
+    @property
+    def rows(self) -> RowPolicies:
+        """With whom the node shares rows."""
+        return RowPolicies(self.rows_to, self.rows_from, self.datasets, self.activations_to)
+
+    @property
+    def text(self) -> str:
+        """All of it, for a person."""
+        said = [f"{name} {_list(value)}" for name in ("operators", "jobs", "methods") if (value := getattr(self, name)) is not None]
+        said += [*_circles(self), *(f"{text} for {name}" for name, own in self.datasets.items() for text in _circles(own))]
+        said += [f"{value:g} {name} a day" for name in DayLimits.__struct_fields__ if (value := getattr(self.day, name)) is not None]
+        said += [f"{self.month.bytes / 1e6:g} MB a month"] if self.month.bytes else []
+        said += [f"{self.max_kbit:g} kbit/s for training and downloads"] if self.max_kbit else []
+        said += [f"withholds {_list(self.withhold)}"] if self.withhold else []
+        said += ["trains only with secure aggregation"] if self.secure_aggregation else []
+        said += [f"at most {100 * self.max_row_share:g}% of a sum's rows"] if self.max_row_share else []
+        said += [f"a budget of ε {budget.epsilon:g} for {name}" for name, budget in self.privacy_budgets.items()]
+        said += [f"captures requests to {_list(self.capture.models)}"] if self.capture.models else []
+        said += ["training yields"] * (self.training != TrainingPolicy())
+        keys, digests = len(self.modules.keys), len(self.modules.digests)
+        trusted = [f"modules of {keys} key(s) and {digests} digest(s)"] if keys or digests else []
+        return "; ".join([*(said or ["all jobs of the coordinator"]), *trusted])
+
+
+def roles_on(desired: DesiredJob, node: str) -> set[str]:
+    return {peer.role for peer in desired.placement.tasks if peer.node == node}
+
+
+def with_needed_files(desired: DesiredJob, node: str) -> DesiredJob:
+    """Return the job without the projects and weights of code that no task on this node runs. The policy has accepted the job."""
+    projects, roles = job_projects(desired.spec).values(), roles_on(desired, node)
+    needed = {file for code in projects if code.needed_by(roles) for file in code.files}  # a Learner and a Strategy may share an archive
+    needless = {file for code in projects for file in code.files} - needed
+    return replace(desired, files=tuple(file for file in desired.files if file not in needless)) if needless else desired
+
+
+def _circles(policy: RowPolicy) -> list[str]:
+    circles = (("rows_to", policy.rows_to), ("rows_from", policy.rows_from), ("activations_to", getattr(policy, "activations_to", None)))
+    return [f"{name} {_list((*(f'site {site}' for site in circle.sites), *circle.nodes))}" for name, circle in circles if circle is not None]
+
+
+def _gather(desired: DesiredJob) -> tuple[str, ...]:
+    """Nodes that hold rows of others if the job shares samples: those of its tasks without a data slot, and those that keep copies of their Saves."""
+    table = desired.placement
+    free = {peer.task: peer.node for peer in table.tasks if peer.slot < 0}
+    return tuple(dict.fromkeys([*free.values(), *(keeper for task, keeper in table.buddies.items() if task in free)]))
+
+
+def _places(desired: DesiredJob) -> Iterator[tuple[str, str]]:
+    """(node, site)"""
+    yield from ((node, site) for node, (site, _) in desired.placement.places.items())
+    yield from ((peer.node, peer.site) for peer in desired.placement.tasks)
+
+
+def _section(spec: dict[str, Any], name: str) -> dict[str, Any]:
+    section = spec.get(name)
+    return section if isinstance(section, dict) else {}
+
+
+def _list(names: tuple[str, ...]) -> str:
+    return ", ".join(names) or "none"

@@ -1,0 +1,50 @@
+"""The format of the small JSON files in the agent's folder: `{"format_version": 3, "content": …}`.
+
+Versions 1 and 2 wrote the content alone. Its keys are ids of jobs or names of fields, and none of them can be `format_version`.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, TypeVar
+
+import msgspec
+
+from fog_common.compat.formats import FORMAT, check_format
+
+log = logging.getLogger(__name__)
+
+_MARK: Final = "format_version"
+T = TypeVar("T")
+
+
+def encode_state(content: object) -> bytes:
+    """Return the bytes of a state file with this content."""
+    return msgspec.json.encode({_MARK: FORMAT, "content": content})
+
+
+def read_state(path: Path, type: type[T]) -> T | None:
+    """Read a state file of any known version.
+
+    Returns:
+        Its content. None if the file is missing, or is damaged and has been renamed to `NAME.damaged`.
+
+    Raises:
+        FormatError: The file has an unknown version. It stays as it is.
+    """
+    try:
+        stored = msgspec.json.decode(path.read_bytes())
+        if isinstance(stored, dict) and _MARK in stored:
+            check_format(str(path), stored[_MARK])
+            stored = stored.get("content")
+        return msgspec.convert(stored, type)
+    except FileNotFoundError:
+        return None
+    except (OSError, msgspec.MsgspecError) as error:
+        log.warning("%s unreadable, set aside path=%s error=%s", path.stem, path, error)
+        with suppress(OSError):
+            os.replace(path, path.with_suffix(".damaged"))
+        return None

@@ -1,0 +1,166 @@
+"""One connection: uvicorn's HTTP/1.1 protocol, with the bounds that it lacks and with errors in JSON.
+
+That protocol is not part of uvicorn's public API. Importing this module raises ImportError if uvicorn lacks a name that is used here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from http import HTTPStatus
+from typing import Final
+
+from httptools import HttpParserUpgrade, HttpRequestParser
+from uvicorn.config import Config
+from uvicorn.protocols.http.flow_control import FlowControl
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
+from uvicorn.server import ServerState
+
+from fog_agent.worker.http.body import ARRIVED
+from fog_agent.worker.request_errors import HttpError
+
+HEAD_BYTES: Final = 16_384
+HEADERS: Final = 100
+READ_BYTES: Final = 65_536
+"""Of one read. Each connection holds about two beside the budget of the bodies; asyncio's are four times as long."""
+PIPELINED: Final = 8
+"""Requests that may wait behind the one that is being answered."""
+INTERNALS: Final[dict[type, tuple[str, ...]]] = {
+    HttpToolsProtocol: (
+        *("cycle", "flow", "headers", "parser", "pipeline", "scope", "transport", "url"),
+        *("on_response_complete", "send_400_response", "shutdown"),
+    ),
+    RequestResponseCycle: ("more_body", "response_complete"),
+    FlowControl: ("write_paused",),
+    ServerState: ("connections",),
+}
+"""The attributes and methods of uvicorn's classes that the server relies on."""
+
+
+def _require(kind: type, names: tuple[str, ...]) -> None:
+    """ImportError unless the class has each name, or one of its methods uses it: attributes of instances exist only there."""
+    members = {name: getattr(kind, name, None) for name in dir(kind)}
+    used = {name for member in members.values() if hasattr(member, "__code__") for name in member.__code__.co_names}  # type: ignore[union-attr]
+    if missing := sorted(set(names) - used - members.keys()):
+        raise ImportError(f"uvicorn's {kind.__name__} has no {missing[0]}")
+
+
+for _kind, _names in INTERNALS.items():
+    _require(_kind, _names)
+
+
+def closing_response(error: HttpError) -> bytes:
+    """All bytes of a response after which the connection ends."""
+    head = b"content-type: application/json\r\ncontent-length: %d\r\nconnection: close\r\n\r\n" % len(error.body)
+    return f"HTTP/1.1 {error.status} {HTTPStatus(error.status).phrase}\r\n".encode() + head + error.body
+
+
+class _Parser(HttpRequestParser):
+    """Keeps the bytes behind a head with `Upgrade`, which httptools takes for another protocol."""
+
+    rest = b""
+
+    def __init__(self, connection: HttpConnection) -> None:
+        super().__init__(connection)
+        if hasattr(self, "set_dangerous_leniencies"):
+            self.set_dangerous_leniencies(lenient_data_after_close=True)  # as uvicorn does, so that a last request gets its answer
+
+    def feed_data(self, data: bytes) -> None:  # type: ignore[override]
+        try:
+            super().feed_data(data)
+        except HttpParserUpgrade as upgrade:
+            self.rest = data[upgrade.args[0] :]
+
+
+class HttpConnection(HttpToolsProtocol):
+    def __init__(self, config: Config, state: ServerState, on_error: Callable[[str], None]) -> None:
+        """on_error: hears the reason of each request that is refused before the application sees it."""
+        super().__init__(config, state, {})
+        self.lost = asyncio.Event()
+        self.since = time.monotonic()
+        """Start of the present wait for the client, if `waits`."""
+        self._on_error = on_error
+        self._head_bytes = 0
+        """Received since the last whole head or piece of a body; the parser keeps them."""
+        self._error: HttpError | None = None
+        self.parser: _Parser = _Parser(self)
+        self._again = b""
+        """The head of a request that offers another protocol, without the offer. It is parsed once more, so that its body is read."""
+
+    @property
+    def waits(self) -> bool:
+        """Whether the client is to act: to finish its handshake, send the head of a request, or read an answer."""
+        return self.cycle is None or self.cycle.response_complete or self.flow.write_paused
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        if hasattr(transport, "max_size"):
+            transport.max_size = READ_BYTES
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        if hasattr(self, "_unset_keepalive_if_required"):
+            self._unset_keepalive_if_required()  # after a reset the timer would keep the connection's buffers until it ends
+        self.lost.set()
+
+    def pause_writing(self) -> None:
+        self.since = time.monotonic()
+        super().pause_writing()
+
+    def data_received(self, data: bytes) -> None:
+        self._head_bytes += len(data)
+        super().data_received(data)
+        while self._again:
+            data, self._again, self.parser = self._again + self.parser.rest, b"", _Parser(self)
+            super().data_received(data)
+        if self._head_bytes > HEAD_BYTES or len(self.headers or ()) > HEADERS:
+            self._refuse(_long_head())
+
+    def on_headers_complete(self) -> None:
+        long = self._head_bytes > HEAD_BYTES and len(self.url) + sum(len(name) + len(value) for name, value in self.headers) > HEAD_BYTES
+        if long or len(self.headers) > HEADERS:
+            self._error = _long_head()
+        elif len(self.pipeline) >= PIPELINED:
+            self._error = HttpError("queue_full", f"more than {PIPELINED} requests wait on this connection")
+        if self._error is not None:
+            raise self._error  # the parser stops, and uvicorn calls send_400_response
+        self._head_bytes = 0
+        if self.parser.should_upgrade() and self.parser.get_method() != b"CONNECT":
+            first = b"%b %b HTTP/%b" % (self.parser.get_method(), self.url, self.parser.get_http_version().encode())
+            self._again = b"\r\n".join([first, *(b"%b: %b" % header for header in self.headers if header[0] != b"upgrade"), b"\r\n"])
+        else:
+            super().on_headers_complete()
+
+    def on_body(self, body: bytes) -> None:
+        self._head_bytes = 0
+        super().on_body(body)
+
+    def on_message_complete(self) -> None:
+        if not self._again:
+            self.scope["state"][ARRIVED] = True
+            super().on_message_complete()
+
+    def on_response_complete(self) -> None:
+        self.since = time.monotonic()
+        super().on_response_complete()
+
+    def send_400_response(self, msg: str) -> None:
+        self._refuse(self._error or HttpError("bad_input", "the request is not valid HTTP/1.1"))
+
+    def _refuse(self, error: HttpError) -> None:
+        """End the connection, with the error unless the client would take it for the answer to an earlier request."""
+        if self.transport.is_closing():
+            return
+        cycle = self.cycle
+        idle = cycle is None or cycle.response_complete
+        in_body = not idle and cycle.more_body and not self.pipeline
+        if not in_body:  # otherwise the application counts the request
+            self._on_error(error.reason)
+        if idle or in_body:
+            self.transport.write(closing_response(error))
+        self.transport.close()
+
+
+def _long_head() -> HttpError:
+    return HttpError("too_large", f"a request may have at most {HEAD_BYTES} bytes of headers and {HEADERS} headers", 431)

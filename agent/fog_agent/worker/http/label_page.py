@@ -1,0 +1,85 @@
+"""The page on which a person labels captured rows, and the rows as it shows them. It hides the model's answer, which would sway that person."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import re
+import wave
+from collections.abc import Sequence
+from io import BytesIO
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import numpy as np
+from starlette.responses import Response
+
+from fog_agent.worker.request_errors import HttpError
+from fog_common.errors import FogError
+from fog_common.wire.data.media import DeclaredImage, SoundInput
+from fog_common.wire.serving.deployment import ServedColumn
+from fog_learning.data.requests.served_columns import column_inputs
+from fog_learning.serving.inference.arrays import tensor_array
+from fog_learning.serving.inference.media import unscaled_pixels
+
+if TYPE_CHECKING:
+    from fog_agent.worker.monitor.capture_store import CaptureStore
+
+MOST_VALUES: Final = 1000
+"""That are listed of one input."""
+MOST_CURVES: Final = 16
+
+
+def label_page() -> Response:
+    text = Path(__file__).with_name("label_page.html").read_text(encoding="utf-8")
+    rules = ["default-src 'none'", "connect-src 'self'", "img-src data:", "media-src data:", "form-action 'none'", "frame-ancestors 'none'"]
+    for tag, content in re.findall(r"<(style|script)>(.*?)</\1>", text, re.DOTALL):
+        rules.append(f"{tag}-src 'sha256-{base64.b64encode(hashlib.sha256(content.encode()).digest()).decode()}'")
+    return Response(text, headers={"content-security-policy": "; ".join([*rules, "require-trusted-types-for 'script'"])}, media_type="text/html")
+
+
+def next_example(store: CaptureStore, body: bytes) -> bytes:
+    """Return the newest row without a label, as JSON. body: a JSON list of the keys to skip. HttpError."""
+    try:
+        skipped = msgspec.json.decode(body or b"[]", type=set[str])
+        keys = [row.key for row in store.rows("unlabelled", len(skipped) + 1) if row.key not in skipped]
+        found, signature, state = store.inputs(keys[:1]), store.signature(), store.state(0)
+    except (msgspec.MsgspecError, ValueError):
+        raise HttpError("bad_input", "expected a JSON list of the keys to skip") from None
+    except FogError as error:
+        raise HttpError("not_ready", str(error)) from None
+    shown: dict[str, Any] = {"model": store.model, "rows": state.rows, "labelled": state.labelled}
+    if found and signature is not None:
+        columns = {spec.name: named for spec, named in column_inputs(signature)}
+        rows = {each.name: tensor_array(each)[0, ...] for each in found[keys[0]]}
+        inputs = [_declared(row, signature.declared) if signature.declared else _shown(row, columns.get(name, ())) for name, row in rows.items()]
+        shown |= {"key": keys[0], "classes": signature.classes, "inputs": inputs}
+    return msgspec.json.encode(shown)
+
+
+def _declared(row: np.ndarray[Any, Any], declared: DeclaredImage | SoundInput) -> dict[str, Any]:
+    """An image in its own colours, or a recording as a WAV file."""
+    if isinstance(declared, DeclaredImage):
+        return _shown(unscaled_pixels(row, declared).round().clip(0, 255).astype(np.uint8), ())
+    with wave.open(file := BytesIO(), "wb") as writer:
+        writer.setparams((1, 2, declared.rate, 0, "NONE", ""))
+        writer.writeframes((row.astype(float) * (32768 / -declared.scale[0])).round().clip(-32768, 32767).astype("<i2").tobytes())
+    return {"wav": file.getvalue()}
+
+
+def _shown(row: np.ndarray[Any, Any], columns: Sequence[ServedColumn]) -> dict[str, Any]:
+    """An image as RGB bytes, a window as curves, and anything else as named values."""
+    if row.dtype != object and row.ndim == 3 and {1, 3} & {row.shape[0], row.shape[2]}:
+        pixels = np.nan_to_num((np.moveaxis(row, 0, 2) if row.shape[0] in (1, 3) else row).astype(float), posinf=0, neginf=0)
+        if row.dtype != np.uint8 or pixels.max() <= 16:
+            pixels = (pixels - pixels.min()) * 255 / (np.ptp(pixels) or 1)
+        return {
+            "height": pixels.shape[0],
+            "width": pixels.shape[1],
+            "rgb": np.broadcast_to(pixels, (*pixels.shape[:2], 3)).astype(np.uint8).tobytes(),
+        }
+    columns = columns or [ServedColumn(str(at) if row.size > 1 else "") for at in range(MOST_VALUES)]
+    if row.dtype != object and row.ndim == 2:
+        return {"curves": [(column.name, values) for column, values in zip(columns, row[:MOST_CURVES].tolist(), strict=False)]}
+    return {"values": [(column.name, column.kind, value) for column, value in zip(columns, row.ravel()[:MOST_VALUES].tolist(), strict=False)]}

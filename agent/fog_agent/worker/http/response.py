@@ -1,0 +1,93 @@
+"""The bodies of responses in the Open Inference Protocol: a model's metadata, and its answers. Sources: see `request`.
+
+The name of each row's class is a further output, which every client can read: the protocol's parameters hold no lists.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+
+from fog_agent.worker.http.request import PostedRequest
+from fog_agent.worker.http.values import best_columns, to_json
+from fog_agent.worker.request_errors import HttpError
+from fog_common.runtime.requests import Offering
+from fog_common.wire.serving.deployment import Signature
+from fog_learning.data.requests.served_columns import column_order
+from fog_learning.serving.inference.checks import is_classifier
+from fog_learning.serving.inference.messages import InferAnswer, InferTensor, packed_texts
+
+CLASS: Final = "class"
+ORDER: Final = "column_order"
+"""Parameter of an answer to values without names."""
+
+
+def model_metadata(offering: Offering, signature: Signature) -> dict[str, Any]:
+    named = [{"name": CLASS, "datatype": "BYTES", "shape": signature.outputs[0].shape[:1]}] if _names_classes(signature) else []
+    names = {
+        "classes": signature.classes,
+        "features": signature.features,
+        "columns": signature.columns,
+        "windows": signature.windows,
+        "image": signature.any_image,
+        "sound": signature.sound,
+        "text": signature.text,
+    }
+    return {
+        "name": offering.model,
+        "versions": [str(version) for version in sorted(offering.signatures)],
+        "platform": "onnx_onnxv1",
+        "inputs": signature.inputs,
+        "outputs": [*signature.outputs, *named],
+        "parameters": {key: msgspec.json.encode(value).decode() for key, value in names.items() if value},
+    }
+
+
+def needed_outputs(request: PostedRequest, signature: Signature) -> tuple[str, ...]:
+    """The model's own outputs of which the response is made; (): all. HttpError if FP16 is wanted as JSON."""
+    for spec in signature.outputs:
+        if spec.datatype == "FP16" and not (request.outputs.get(spec.name, True) if request.outputs else request.binary):
+            raise HttpError("bad_input", f"output {spec.name!r} is FP16, which comes as binary data only; set the parameter binary_data_output")
+    if CLASS in request.outputs and _names_classes(signature):
+        source = signature.label.output if signature.label else signature.outputs[0].name
+        return tuple({source if name == CLASS else name: None for name in request.outputs})
+    return tuple(request.outputs)
+
+
+def encode_answer(
+    model: str, signature: Signature, request: PostedRequest, answer: InferAnswer, best: Callable[[InferTensor], list[int]] = best_columns
+) -> tuple[bytes, list[bytes]]:
+    """(the JSON, the binary data that follows it). signature: of the version that has answered. best: as best_columns; a shell has a faster one."""
+    tensors = {tensor.name: tensor for tensor in answer.outputs}
+    wanted = request.outputs or dict.fromkeys([*tensors, CLASS] if _names_classes(signature) else tensors, request.binary)
+    outputs, parts = [], []
+    for name, binary in wanted.items():
+        data: Any
+        if (tensor := tensors.get(name)) is not None:
+            output: dict[str, Any] = {"name": name, "datatype": tensor.datatype, "shape": tensor.shape}
+            data = tensor.data if binary else to_json(tensor)
+        else:
+            if label := signature.label:
+                names = label.names(msgspec.json.decode(msgspec.json.encode(to_json(tensors[label.output]))), signature.classes)
+            else:
+                names = [signature.classes[column] for column in best(tensors[signature.outputs[0].name])]
+            output = {"name": name, "datatype": "BYTES", "shape": [len(names)]}
+            data = packed_texts(names) if binary else names
+        if binary:
+            output["parameters"] = {"binary_data_size": len(data)}
+            parts.append(data)
+        else:
+            output["data"] = data
+        outputs.append(output)
+    response: dict[str, Any] = {"model_name": model, "model_version": str(answer.version), "id": request.id, "outputs": outputs}
+    if signature.features and not request.by_name:
+        response["parameters"] = request.parameters | {ORDER: column_order(signature)}
+    elif request.parameters:
+        response["parameters"] = request.parameters
+    return msgspec.json.encode(response), parts
+
+
+def _names_classes(signature: Signature) -> bool:
+    return is_classifier(signature) and all(spec.name != CLASS for spec in signature.outputs)

@@ -1,0 +1,123 @@
+"""The values of a tensor as a JSON array. Pure.
+
+Arrays are converted in pieces: as Python objects their values would take twenty times the memory of the text.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Sequence
+from math import nan, prod
+from typing import Any, Final
+
+import msgspec
+
+from fog_common.wire.serving.deployment import Datatype
+from fog_learning.serving.inference.messages import InferTensor, unpacked_texts
+
+PIECE_BYTES: Final = 65_536
+_FLOATS: Final = msgspec.json.Decoder(list[float])
+_FLOATS_OR_NULL: Final = msgspec.json.Decoder(list[float | None])
+_INTEGERS: Final = msgspec.json.Decoder(list[int])
+_FORMATS: Final[dict[Datatype, tuple[str, msgspec.json.Decoder[Any]]]] = {
+    "BOOL": ("?", msgspec.json.Decoder(list[bool])),
+    "UINT8": ("B", _INTEGERS),
+    "UINT16": ("H", _INTEGERS),
+    "UINT32": ("I", _INTEGERS),
+    "UINT64": ("Q", _INTEGERS),
+    "INT8": ("b", _INTEGERS),
+    "INT16": ("h", _INTEGERS),
+    "INT32": ("i", _INTEGERS),
+    "INT64": ("q", _INTEGERS),
+    "FP32": ("f", _FLOATS),
+    "FP64": ("d", _FLOATS),
+}
+"""Datatype -> (its code in `struct`, decoder of a flat array). JSON has no FP16."""
+_NOT_STRUCTURE: Final = bytes(set(range(256)) - set(b"[],"))
+_STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
+
+
+def from_json(text: bytes, datatype: Datatype, shape: Sequence[int], missing: bool = False) -> bytes:
+    """Little-endian bytes of valid JSON: an array of numbers that is flat, or nested as `shape` says. missing: null is taken as NaN.
+
+    ValueError, without a value in it, for all else.
+    """
+    structure, count = text.translate(None, _NOT_STRUCTURE), prod(shape)
+    if not text.startswith(b"["):
+        raise ValueError("`data` must be an array")
+    flat = text[1:-1] if structure.count(b"[") == 1 else text.translate(None, b"[]")
+    if (found := structure.count(b",") + bool(flat.strip())) != count:
+        raise ValueError(f"`data` has {found} values, the shape {list(shape)} needs {count}")
+    if len(structure) != count + 1 and not _nested_as(structure, shape):
+        raise ValueError(f"`data` must be flat, or nested as the shape {list(shape)}")
+    (code, decoder), pieces, start = _FORMATS[datatype], [], 0
+    try:
+        while start < len(flat):
+            end = flat.find(b",", start + PIECE_BYTES)
+            end = len(flat) if end < 0 else end
+            piece = b"[%b]" % flat[start:end]
+            if missing and decoder is _FLOATS:
+                values = [nan if value is None else value for value in _FLOATS_OR_NULL.decode(piece)]
+            else:
+                values = decoder.decode(piece)
+            pieces.append(struct.pack(f"<{len(values)}{code}", *values))
+            start = end + 1
+    except (msgspec.MsgspecError, struct.error, OverflowError):
+        raise ValueError(f"`data` has a value that {datatype} cannot hold") from None
+    return b"".join(pieces)
+
+
+def json_values(text: bytes, shape: Sequence[int]) -> list[Any]:
+    """The values of such an array as objects, in row-major order. The caller bounds `shape`. ValueError as of `from_json`."""
+    count = prod(shape)
+    if not text.startswith(b"["):
+        raise ValueError("`data` must be an array")
+    if len(_STRING.sub(b"", text).translate(None, _NOT_STRUCTURE)) > (2 * len(shape) + 1) * count + 1000:  # before objects are made of them
+        raise ValueError(f"`data` has more values than the {count} that the shape {list(shape)} needs")
+    try:
+        values: list[Any] = msgspec.json.decode(text)
+    except (msgspec.MsgspecError, RecursionError, UnicodeError):
+        raise ValueError("`data` has a number that is out of range, or a string that is not UTF-8") from None
+    for length in shape[1:] if values and isinstance(values[0], list) else ():
+        if not all(isinstance(row, list) and len(row) == length for row in values):
+            raise ValueError(f"`data` must be flat, or nested as the shape {list(shape)}")
+        values = [value for row in values for value in row]
+    if len(values) != count:
+        raise ValueError(f"`data` has {len(values)} values, the shape {list(shape)} needs {count}")
+    return values
+
+
+def binary_values(data: bytes, datatype: Datatype, count: int) -> Sequence[object]:
+    """data: of `count` values, if these are numbers. ValueError."""
+    return unpacked_texts(data, count) if datatype == "BYTES" else struct.unpack(f"<{count}{struct_code(datatype)}", data)
+
+
+def struct_code(datatype: Datatype) -> str:
+    return "e" if datatype == "FP16" else _FORMATS[datatype][0]
+
+
+def to_json(tensor: InferTensor) -> msgspec.Raw:
+    """A flat array, with null for NaN and infinity."""
+    if tensor.datatype == "BYTES":
+        return msgspec.Raw(msgspec.json.encode(unpacked_texts(tensor.data, prod(tensor.shape))))
+    code, pieces = _FORMATS[tensor.datatype][0], []
+    for start in range(0, len(tensor.data), PIECE_BYTES):
+        piece = tensor.data[start : start + PIECE_BYTES]
+        pieces.append(msgspec.json.encode(struct.unpack(f"<{len(piece) // struct.calcsize(code)}{code}", piece))[1:-1])
+    return msgspec.Raw(b"[%b]" % b",".join(pieces))
+
+
+def best_columns(scores: InferTensor) -> list[int]:
+    """The first column with the largest value in each row of a matrix."""
+    return [row.index(max(row)) for row in struct.iter_unpack(f"<{scores.shape[1]}{struct_code(scores.datatype)}", scores.data)]
+
+
+def _nested_as(structure: bytes, shape: Sequence[int]) -> bool:
+    """structure: the brackets and commas of an array."""
+    wanted = b""
+    for length in reversed(shape):
+        if (len(wanted) + 1) * length > len(structure):
+            return False
+        wanted = b"[%b%b]" % ((wanted + b",") * (length - 1), wanted)
+    return wanted == structure

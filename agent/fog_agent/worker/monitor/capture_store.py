@@ -1,0 +1,245 @@
+"""The captured rows of one model and their labels, in a SQLite file of bounded size and age.
+
+Each call opens the file for one transaction, so the serving worker, a trainer, the daemon and `fog-agent capture` need no other lock.
+"""
+
+from __future__ import annotations
+
+import logging
+import shutil
+import sqlite3
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from blake3 import blake3
+from msgspec.structs import replace
+
+from fog_agent.shared.capture_config import CapturePolicy, store_file, stored_models
+from fog_agent.worker.http.request import short_id
+from fog_agent.worker.monitor.feedback import Feedback, LabelOutcome
+from fog_agent.worker.monitor.sampling import CapturedRow
+from fog_common.compat.formats import check_format
+from fog_common.errors import FogError
+from fog_common.wire.serving.deployment import Signature
+from fog_common.wire.serving.monitoring import MOST_JUDGED, CaptureState
+from fog_learning.data.labels import word
+from fog_learning.data.requests.served_columns import some_names
+from fog_learning.serving.inference.messages import InferTensor, InferTensors
+
+STORE_FORMAT: Final = 1
+SPARE_BYTES: Final = 50_000_000
+"""Of the disk, which the capture leaves to checkpoints, models and labels."""
+HELD_OUT_EVERY: Final = 5
+LABELLED_SHARE: Final = 0.75
+"""Of a full store, so that new rows always find room."""
+GONE_PER_MB: Final = 500
+"""Ids of erased rows that are remembered."""
+_SCHEMA: Final = (
+    "CREATE TABLE facts (signature BLOB, form TEXT, max_days REAL, max_mb INT, labels_total INT)",
+    "INSERT INTO facts VALUES (NULL, '', 0, 0, 0)",
+    "CREATE TABLE rows (seq INTEGER PRIMARY KEY, key TEXT UNIQUE, at REAL, device TEXT, id TEXT, row INT, version INT, answer TEXT,"
+    " confidence REAL, use TEXT, label TEXT, form TEXT, inputs BLOB)",
+    "CREATE INDEX by_id ON rows (id, device, row)",
+    "CREATE INDEX by_age ON rows (at)",
+    "CREATE INDEX labelled ON rows (form, seq, use, version, answer, label) WHERE label IS NOT NULL",
+    "CREATE TABLE gone (key TEXT UNIQUE, device TEXT, id TEXT, row INT)",
+    "CREATE INDEX gone_by_id ON gone (id)",
+    "CREATE TRIGGER remember AFTER DELETE ON rows BEGIN INSERT INTO gone VALUES (old.key, old.device, old.id, old.row); END",
+    f"PRAGMA user_version = {STORE_FORMAT}",
+)
+_CURRENT: Final = "form = (SELECT form FROM facts)"
+"""Rows of a version with other inputs are not used."""
+_LABELLED: Final = f"label IS NOT NULL AND {_CURRENT}"
+_NAMED: Final = "key = :id OR (id = :id AND device = :device AND (row IS :row OR (row IS NULL AND :row = 0)))"
+_SELECTIONS: Final = {
+    "all": "1",
+    "unlabelled": f"label IS NULL AND {_CURRENT}",
+    "held_out": f"{_LABELLED} AND use = 'held_out'",
+    "training": f"{_LABELLED} AND use != 'held_out'",
+}
+
+
+class StoreError(FogError):
+    """The file cannot be used now, and is unchanged."""
+
+
+_FIELDS: Final = ", ".join(CapturedRow.__struct_fields__)
+
+
+class CaptureStore:
+    """Every method may raise StoreError, or FormatError for the file of a later release."""
+
+    def __init__(self, state_dir: Path, model: str) -> None:
+        self.state_dir, self.model, self.file = state_dir, model, store_file(state_dir, model)
+
+    def add(self, rows: Sequence[tuple[CapturedRow, InferTensors]], signature: Signature, policy: CapturePolicy) -> None:
+        """Keep rows, and erase the oldest beyond the size. A hash of its inputs holds a random row out, so that its copies are held out, too."""
+        if shutil.disk_usage(self.state_dir).free < SPARE_BYTES:
+            raise StoreError(f"its disk has less than {SPARE_BYTES // 10**6} MB free; make room")
+        units = (signature.declared.units,) if signature.declared else ()
+        form = blake3(msgspec.json.encode((signature.inputs, signature.features, *units))).hexdigest(8)
+        with self._open(create=True) as database:
+            facts = (msgspec.json.encode(signature), form, policy.max_days, policy.max_mb)
+            database.execute("UPDATE facts SET signature = ?, form = ?, max_days = ?, max_mb = ?", facts)
+            for row, inputs in rows:
+                content = msgspec.msgpack.encode(inputs)
+                if len(content) > policy.max_mb * 100_000:
+                    raise StoreError(f"one example has {len(content) / 1e6:.2g} MB, over a tenth of the store; raise policy.capture.max_mb")
+                held = row.use == "random" and int.from_bytes(blake3(content).digest(4)) % HELD_OUT_EVERY == 0
+                values = (*msgspec.structs.astuple(replace(row, use="held_out") if held else row), form, content)
+                database.execute(f"INSERT INTO rows ({_FIELDS}, form, inputs) VALUES ({', '.join('?' * len(values))})", values)
+                if _size(database) > policy.max_mb * 1_000_000:
+                    _shrink(database, policy.max_mb * 1_000_000)
+
+    def release_ids(self, ids: Mapping[str, Sequence[str]]) -> None:
+        """Take these ids, by device, from their rows. New requests have them, whose labels must not reach the old rows."""
+        with self._open() as database:
+            for device, own in ids.items():
+                values = (device, msgspec.json.encode(own).decode())
+                database.execute("UPDATE rows SET id = NULL WHERE device = ? AND id IN (SELECT value FROM json_each(?))", values)
+
+    def label(self, given: Iterable[Feedback], sender: str = "") -> list[LabelOutcome]:
+        """Store the labels that fit; they are durable on return. sender: the device that gives them."""
+        with self._open() as database:
+            classes = signature.classes if (signature := _signature(database)) else ()
+            spellings = {word(name).casefold(): name for name in classes} | {name: name for name in classes}
+            return [_label(database, each, sender, classes, spellings) for each in given]
+
+    def signature(self) -> Signature | None:
+        """Of the version that has answered the newest row."""
+        with self._open() as database:
+            return _signature(database)
+
+    def rows(self, selection: str = "all", most: int = -1) -> list[CapturedRow]:
+        """Return the newest first. selection: all, unlabelled, or the labelled ones that are held_out or for training."""
+        with self._open() as database:
+            found = database.execute(f"SELECT {_FIELDS} FROM rows WHERE {_SELECTIONS[selection]} ORDER BY seq DESC LIMIT ?", (most,))
+            return [CapturedRow(*row) for row in found]
+
+    def inputs(self, keys: Iterable[str]) -> dict[str, InferTensors]:
+        """Return those of the rows that are still there."""
+        with self._open() as database:
+            found = (row for key in keys for row in database.execute("SELECT key, inputs FROM rows WHERE key = ?", (key,)))
+            return {key: msgspec.msgpack.decode(content, type=tuple[InferTensor, ...]) for key, content in found}
+
+    def state(self, version: int) -> CaptureState:
+        """version: whose accuracy is wanted. Rows that were kept for being unsure do not count for it, since they are the harder ones."""
+        with self._open() as database:
+            rows, total = database.execute("SELECT (SELECT count(*) FROM rows), labels_total FROM facts").fetchone()
+            labelled, held_out = database.execute(f"SELECT count(*), total(use = 'held_out') FROM rows WHERE {_LABELLED}").fetchone()
+            newest = f"SELECT answer = label AS good FROM rows WHERE {_LABELLED} AND use != 'unsure' AND version = ? ORDER BY seq DESC LIMIT ?"
+            judged, accuracy = database.execute(f"SELECT count(*), avg(good) FROM ({newest})", (version, MOST_JUDGED)).fetchone()
+            return CaptureState(rows, _size(database) if rows else 0, labelled, int(held_out), total, judged, accuracy)
+
+    def expire(self) -> None:
+        """Erase what is too old, as every call does, and the trainers' copies that hold any of it."""
+        with self._open() as database:
+            (max_days,) = database.execute("SELECT max_days FROM facts").fetchone()
+            for copy in self._copies():
+                if copy.stat().st_mtime < time.time() - max_days * 86_400:
+                    copy.unlink()
+
+    def erase(self, ids: Sequence[str]) -> int:
+        """Erase the rows with these keys or ids of requests, and all trainers' copies. Returns the number of rows."""
+        with self._open() as database:
+            count = sum(database.execute("DELETE FROM rows WHERE key = :id OR id = :id", {"id": short_id(each)}).rowcount for each in ids)
+            for copy in self._copies() if count else ():
+                copy.unlink()
+            return count
+
+    def erase_all(self) -> None:
+        """Delete the files without reading them, so that a damaged store goes, too."""
+        try:
+            for file in (*self.file.parent.glob(f"{self.file.name}*"), *self._copies()):
+                file.unlink(missing_ok=True)
+        except OSError as error:
+            raise StoreError(f"{error.filename} cannot be deleted: {error.strerror}") from None
+
+    def copy_of(self, job: str) -> Path:
+        """Where a job keeps the rows on which it trains. The file has the time of its oldest row."""
+        return self.state_dir / "jobs" / job / f"captured-{self.model}.npz"
+
+    def _copies(self) -> list[Path]:
+        return list(self.state_dir.glob(f"jobs/*/{self.copy_of('').name}*"))
+
+    @contextmanager
+    def _open(self, create: bool = False) -> Iterator[sqlite3.Connection]:
+        """Without a file, an empty store in memory stands in."""
+        try:
+            if create and not self.file.exists():
+                self.file.parent.mkdir(0o700, exist_ok=True)
+                self.file.touch(0o600)
+            with closing(sqlite3.connect(self.file if self.file.exists() else ":memory:", timeout=30, isolation_level=None)) as database:
+                database.execute("PRAGMA secure_delete = ON")
+                database.execute("BEGIN IMMEDIATE")
+                if found := database.execute("PRAGMA user_version").fetchone()[0]:
+                    check_format(str(self.file), found, STORE_FORMAT)
+                for statement in () if found else _SCHEMA:
+                    database.execute(statement)
+                database.execute("DELETE FROM rows WHERE at < ? - 86400 * (SELECT max_days FROM facts)", (time.time(),))
+                yield database
+                database.execute("COMMIT")
+        except (sqlite3.OperationalError, OSError) as error:
+            raise StoreError(
+                f"the captured rows of {self.model} cannot be used ({error}); check the space and the owner of the state folder"
+            ) from None
+        except (sqlite3.Error, msgspec.MsgspecError) as error:
+            raise StoreError(
+                f"the captured rows of {self.model} are damaged ({error}); `fog-agent capture {self.model} --erase-all` begins anew"
+            ) from None
+
+
+def expire_stores(state_dir: Path) -> None:
+    """For the daemon, since rows also age while their model is not served."""
+    for model in stored_models(state_dir):
+        try:
+            CaptureStore(state_dir, model).expire()
+        except FogError as error:
+            logging.getLogger(__name__).warning("%s", error)
+
+
+def _signature(database: sqlite3.Connection) -> Signature | None:
+    (content,) = database.execute("SELECT signature FROM facts").fetchone()
+    return None if content is None else msgspec.json.decode(content, type=Signature)
+
+
+def _size(database: sqlite3.Connection) -> int:
+    pages, free, page_bytes = (int(database.execute(f"PRAGMA {name}").fetchone()[0]) for name in ("page_count", "freelist_count", "page_size"))
+    return (pages - free) * page_bytes
+
+
+def _shrink(database: sqlite3.Connection, max_bytes: int) -> None:
+    while True:
+        database.execute("DELETE FROM gone WHERE rowid <= (SELECT max(rowid) FROM gone) - ? * (SELECT max_mb FROM facts)", (GONE_PER_MB,))
+        if _size(database) <= max_bytes:
+            return
+        rows, labelled = database.execute("SELECT (SELECT count(*) FROM rows), count(*) FROM rows WHERE label IS NOT NULL").fetchone()
+        oldest = "SELECT seq FROM rows WHERE (label IS NOT NULL) = ? ORDER BY seq LIMIT ?"
+        if not database.execute(f"DELETE FROM rows WHERE seq IN ({oldest})", (labelled > LABELLED_SHARE * rows, 1 + rows // 100)).rowcount:
+            return
+
+
+def _label(database: sqlite3.Connection, given: Feedback, sender: str, classes: Sequence[str], spellings: Mapping[str, str]) -> LabelOutcome:
+    label = spellings.get(str(given.label)) or spellings.get(word(str(given.label)).casefold())
+    if classes and label is None:
+        return LabelOutcome.of(given, "unknown_class", f"the model has no class {str(given.label)[:80]!r}, only {some_names(classes)}")
+    named = {"id": short_id(str(given.id)), "row": given.row, "device": sender if given.device is None else given.device}
+    found = database.execute(f"SELECT seq, label FROM rows WHERE {_NAMED}", named).fetchone()
+    if found is None:
+        if database.execute(f"SELECT 1 FROM gone WHERE {_NAMED}", named).fetchone():
+            return LabelOutcome.of(given, "expired", "this example has left the store; label sooner, or raise max_days or max_mb of policy.capture")
+        if given.row is None and database.execute("SELECT 1 FROM rows WHERE id = :id AND device = :device", named).fetchone():
+            return LabelOutcome.of(given, "unknown_id", "this request had several examples; say which one with `row`, counted from 0")
+        return LabelOutcome.of(given, "unknown_id", "this node has captured no such example; it keeps only some (policy.capture.rows_per_minute)")
+    seq, earlier = found
+    if earlier == label:
+        return LabelOutcome.of(given, "repeated")
+    if earlier is not None and not given.replace:
+        return LabelOutcome.of(given, "conflict", f"this example has the label {earlier!r} already; `replace` corrects it")
+    database.execute("UPDATE rows SET label = ? WHERE seq = ?", (label, seq))
+    database.execute("UPDATE facts SET labels_total = labels_total + 1")
+    return LabelOutcome.of(given, "accepted")

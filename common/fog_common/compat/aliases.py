@@ -1,0 +1,599 @@
+"""The one table of names that an earlier release had: modules, names in modules, and keys of files. Rows are never removed.
+
+`fog_common.compat.deprecation` and `fog_common.config` read it only when a name is not found. docs/reference/compatibility.md says how to add a row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+
+class Kept(NamedTuple):
+    """A name without an equal today, whose old behaviour is kept at `place`. instead: what new code uses."""
+
+    place: str
+    instead: str
+
+
+class Gone(NamedTuple):
+    """A name that cannot work any more. advice: what to do, for the ImportError."""
+
+    advice: str
+
+
+Rewrite = Callable[[Any, dict[str, Any]], dict[str, Any]]
+"""(value of an old key, the rest of its section) -> today's keys with the same meaning. ValueError says why there are none."""
+
+
+def _moved(old: str, new: str, names: str) -> dict[str, str]:
+    """Rows for the names that went from `old` to `new`, each written as NAME or OLD_NAME:NEW_NAME."""
+    return {f"{old}.{name.partition(':')[0]}": f"{new}.{name.rpartition(':')[2]}" for name in names.split()}
+
+
+MODULES: Final[dict[str, str]] = {
+    **_moved("fog_agent", "fog_agent.commands", "check install"),
+    **_moved(
+        "fog_agent",
+        "fog_agent.daemon",
+        "assignments core effects exchange file_cache identity:certificate link:link_probes link_monitor node presence:heartbeat_timing process "
+        "progress:transfer_progress remains:job_cleanup scrape:metrics_page stats_desk:core supervised:supervised_job supervisor "
+        "warden:supervisor",
+    ),
+    "fog_agent.state": "fog_agent.daemon.node.state",
+    **_moved("fog_agent", "fog_agent.daemon.process", "spawner spawning:forked"),
+    **_moved("fog_agent", "fog_agent.shared", "config module_trust policy traffic:traffic_budget training_policy"),
+    **_moved("fog_agent", "fog_agent.worker", "devices http monitor opqueue store:checkpoint_store"),
+    "fog_agent.tether": "fog_common.system.tether",
+    **_moved("fog_agent.devices", "fog_agent.worker.devices", "door:gateway forms:formats"),
+    "fog_agent.http.ports": "fog_agent.daemon.node.state",
+    "fog_agent.http.config": "fog_agent.shared.http_config",
+    "fog_agent.http.errors": "fog_agent.worker.request_errors",
+    **_moved("fog_agent.http", "fog_agent.worker.http", "app:routes columns:request inference:worker_interface"),
+    **_moved("fog_agent.identity", "fog_agent.commands", "asking:enrolment join"),
+    "fog_agent.monitor.command": "fog_agent.commands.capture",
+    "fog_agent.monitor.config": "fog_agent.shared.capture_config",
+    **_moved("fog_agent.monitor", "fog_agent.worker.monitor", "drift:drift_tracker frozen:training_snapshot store:capture_store"),
+    **_moved("fog_agent.node", "fog_agent.shared", "probes:hardware_probes state_files withheld_errors"),
+    "fog_agent.process.warm": "fog_agent.daemon.process.workers",
+    **_moved("fog_agent.worker", "fog_agent.shared", "error_filter frames pipe"),
+    **_moved(
+        "fog_agent.worker",
+        "fog_agent.worker",
+        "diary:log_lines disk:checkpoint_store figures:counters folder:durable_folder heap:threads keeping:personalised_model lanes:op_threads "
+        "odometer:counters rally:message_cost saving:checkpoint_queue speed:threads store:checkpoint_store tickets:pending_requests unnamed:core "
+        "warrant:table_trust",
+    ),
+    "fog_common.program": "fog_common.system",
+    "fog_common.envelope": "fog_common.cli.json_envelope",
+    **_moved("fog_common", "fog_common.compat", "aliases backports deprecation formats"),
+    **_moved("fog_common", "fog_common.config", "editing field_docs mismatch openings:empty_keys"),
+    "fog_common.signing": "fog_common.crypto.code_signing",
+    **_moved("fog_common", "fog_common.runtime", "effects machine table:placement_table"),
+    **_moved("fog_common", "fog_common.runtime.checkpoints", "saves:record shelf:index"),
+    **_moved("fog_common", "fog_common.runtime.delivery", "acks:outbox mail:outbox unheard:undelivered"),
+    "fog_common.host": "fog_common.runtime.host.host",
+    **_moved("fog_common", "fog_common.runtime.replicas", "copies:replication fetches"),
+    **_moved("fog_common", "fog_common.system", "notify:systemd_notify quiet:quiet_exporter"),
+    **_moved("fog_common", "fog_common.telemetry", "exposition metrics pages"),
+    "fog_common.facts": "fog_common.wire.facts",
+    **_moved("fog_common.bus", "fog_common.bus", "bell:line seat:line"),
+    "fog_common.energy.radios": "fog_common.energy.hardware",
+    "fog_common.energy.sysfs": "fog_common.system.sysfs",
+    "fog_common.program.broker": "fog_common.bus.address",
+    **_moved(
+        "fog_common.program", "fog_common.cli", "envelope:json_envelope extras guard:error_exit heat_map streams:standard_streams usage:help_text"
+    ),
+    "fog_common.program.version": "fog_common.compat.version",
+    "fog_common.program.spill": "fog_common.files.spill",
+    **_moved(
+        "fog_common.program",
+        "fog_common.system",
+        "child:child_process durable:durable_files errand:guarded_calls notify:systemd_notify repeats:log_throttle sizes:bounded_reads "
+        "units:systemd_units",
+    ),
+    **_moved("fog_common.runtime", "fog_common.runtime", "table:placement_table walk:ref_traversal"),
+    **_moved(
+        "fog_common.runtime",
+        "fog_common.runtime.checkpoints",
+        "checkpoint_index:index closed:closed_rounds closed_rounds collecting:personalised_models personalised_models saves:record shelf:index "
+        "spool task_log",
+    ),
+    **_moved(
+        "fog_common.runtime",
+        "fog_common.runtime.delivery",
+        "acks:outbox consent_gate gate:consent_gate mail:outbox outbox recent_blobs sessions:ingress_sessions undelivered unheard:undelivered",
+    ),
+    **_moved(
+        "fog_common.runtime",
+        "fog_common.runtime.host",
+        "barrier computes:host host_state:state hosted:state inbound outbound parked:state past:task placing reception:serving serving "
+        "silence:state states:host stepping stimuli:state sweep task",
+    ),
+    **_moved(
+        "fog_common.runtime",
+        "fog_common.runtime.replicas",
+        "copies:replication delta_replicas:deltas fetches lean:deltas patience:timeouts replication timeouts",
+    ),
+    **_moved("fog_common.runtime", "fog_common.wire.control", "faults:failed_rounds peers slots"),
+    **_moved("fog_common.sealing", "fog_common.crypto", "cipher primitives processor:aes_support"),
+    **_moved("fog_common.transfer", "fog_common.transfer", "owed:receiver pace:casting unopened:endpoint"),
+    "fog_common.wire.speakers": "fog_common.runtime.message_permissions",
+    **_moved(
+        "fog_common.wire",
+        "fog_common.wire.control",
+        "findings:preflight_findings heartbeat_delta held:retained_jobs link logs messages own_models:personalised_models pairs:pair_matrix "
+        "parts:fragments table_delta usage",
+    ),
+    **_moved("fog_common.wire", "fog_common.wire.data", "anomalies consent contents data_stats inputs media windows"),
+    **_moved("fog_common.wire", "fog_common.wire.files", "modules pieces:chunks projects"),
+    **_moved("fog_common.wire", "fog_common.wire.security", "enrolment grant:job_key privacy proofs:signatures"),
+    **_moved("fog_common.wire", "fog_common.wire.serving", "devices monitoring split"),
+    **_moved("fog_common.wire.api", "fog_common.wire.api", "classes:class_metrics rows:row_movement shown:json_form verbs:requests"),
+    **_moved("fog_coordinator", "fog_coordinator", "accounts:telemetry lifecycle:jobs models:registry reading:api"),
+    "fog_coordinator.budgets": "fog_coordinator.jobs.budgets",
+    "fog_coordinator.alike": "fog_coordinator.preflight.consistency",
+    **_moved("fog_coordinator", "fog_coordinator.routing", "exchange letters:result_intake read_only result_intake"),
+    "fog_coordinator.enrolment": "fog_coordinator.security.enrolment",
+    **_moved("fog_coordinator", "fog_coordinator.shell", "app config journal results scrape:metrics_page"),
+    "fog_coordinator.tallies": "fog_coordinator.state.counters",
+    **_moved(
+        "fog_coordinator.accounts", "fog_coordinator.jobs", "budgets own_models:personalised_results results:result_checks spending:budget_stop"
+    ),
+    **_moved("fog_coordinator.accounts", "fog_coordinator.security", "rate_limit ration:rate_limit"),
+    **_moved("fog_coordinator.accounts", "fog_coordinator.state.jobs", "privacy:privacy_spent reports:worker_reports"),
+    **_moved("fog_coordinator.accounts", "fog_coordinator.telemetry", "idle:idle_nodes intake:heartbeats"),
+    **_moved(
+        "fog_coordinator.api",
+        "fog_coordinator.api",
+        "changes:job_commands exporter:prometheus headline:primary_metrics revoked:revocations servers:serving_status status:job_status",
+    ),
+    **_moved("fog_coordinator.api", "fog_coordinator.retraining", "cycles:controller loops:commands"),
+    "fog_coordinator.api.verbs": "fog_coordinator.routing.requests",
+    **_moved("fog_coordinator.files", "fog_coordinator.files", "grants:holdings scrubber:holdings"),
+    **_moved("fog_coordinator.lifecycle", "fog_coordinator.fleet", "docket:fleet_state fleet_state"),
+    **_moved("fog_coordinator.lifecycle", "fog_coordinator.jobs", "join:late_join pinning:version_pinning settling:reconcile"),
+    **_moved(
+        "fog_coordinator.lifecycle",
+        "fog_coordinator.preflight",
+        "alike:consistency consistency flower frozen:frozen_base learners preflight:readiness privacy vocabulary",
+    ),
+    "fog_coordinator.lifecycle.adoption": "fog_coordinator.restart.adoption",
+    **_moved("fog_coordinator.models", "fog_coordinator.registry", "card:model_card checks:check_queue"),
+    **_moved("fog_coordinator.moves", "fog_coordinator.fleet", "contacts desired:desired_state excerpts:table_excerpts paused:desired_state"),
+    **_moved("fog_coordinator.moves", "fog_coordinator.moves", "live:live_workers view:next_view"),
+    **_moved("fog_coordinator.placement", "fog_coordinator.placement", "places:eligible spread:choice"),
+    **_moved(
+        "fog_coordinator.placement",
+        "fog_coordinator.planning",
+        "chain cost free:free_tasks greedy hysteresis inference:inference_cost planner shortlist:planner steady:hysteresis tree_cost tree_search",
+    ),
+    **_moved(
+        "fog_coordinator.reading",
+        "fog_coordinator.api",
+        "changes:job_commands classes:job_status codecs:plans exporter:prometheus headline:primary_metrics revoked:revocations rows:row_movement "
+        "servers:serving_status serving_metrics:prometheus status:job_status",
+    ),
+    **_moved("fog_coordinator.reading", "fog_coordinator.retraining", "cycles:controller loops:commands"),
+    **_moved("fog_coordinator.reading", "fog_coordinator.routing", "dates:requests verbs:requests"),
+    "fog_coordinator.serving.deployment": "fog_coordinator.fleet.serving_deployment",
+    "fog_coordinator.serving.labels": "fog_coordinator.retraining.labels",
+    **_moved(
+        "fog_coordinator.serving",
+        "fog_coordinator.serving",
+        "candidate:rollout_candidate chooser:split_choice cutter:split_controller director:rollout_controller helpers:segment_nodes "
+        "life:lifecycle wording:rollout_text",
+    ),
+    **_moved("fog_coordinator.serving", "fog_coordinator.state.serving", "cuts:splits gates:rollout_gates reports rollout state:served"),
+    **_moved("fog_coordinator.shell", "fog_coordinator.shell", "checker:model_checker scrape:metrics_page"),
+    **_moved("fog_coordinator.state", "fog_coordinator.restart", "aside:quarantine migrations quarantine"),
+    **_moved(
+        "fog_coordinator.state",
+        "fog_coordinator.security",
+        "audit broker_users callers:signed_requests error_details job_keys operators revocations seal:table_mac senders:refused_senders "
+        "tickets:enrolment_tokens user_directories",
+    ),
+    **_moved(
+        "fog_coordinator.state",
+        "fog_coordinator.state",
+        "counts:counters loops:retraining rules:timeouts storage:disk_status story:debug_trace troubles:node_lists wall:wall_clock",
+    ),
+    **_moved(
+        "fog_coordinator.state",
+        "fog_coordinator.state.jobs",
+        "book:job_table history job_table job_warnings meters:usage quotes:job_table seating:assignments seats:assignments usage",
+    ),
+    **_moved(
+        "fog_coordinator.state", "fog_coordinator.state.nodes", "outages plausible:plausibility records registry:node_table strangers:unknown_nodes"
+    ),
+    **_moved("fog_learning", "fog_learning.compression", "choosing:auto codecs"),
+    **_moved("fog_learning", "fog_learning.core", "costs jobfile:job_reader ops:op_table"),
+    **_moved("fog_learning", "fog_learning.data", "data_errors:errors stats"),
+    "fog_learning.tables": "fog_learning.data.tables.reader",
+    **_moved("fog_learning", "fog_learning.protocols", "buffered clusters:tree rater:evaluator rounds star"),
+    **_moved("fog_learning", "fog_learning.protocols.offload", "movement sharing"),
+    **_moved("fog_learning", "fog_learning.research", "environments joint:vertical"),
+    "fog_learning.reinforcement": "fog_learning.research.marl.ops",
+    **_moved("fog_learning", "fog_learning.serving", "exits export inference providers"),
+    "fog_learning.backend": "fog_learning.training.backends",
+    **_moved(
+        "fog_learning.backend", "fog_lab.testbed.standins", "shares shares_ops standin:integers standin_joint:vertical standin_sessions:sessions"
+    ),
+    **_moved("fog_learning.backend", "fog_learning.core", "arrays:array_backend base:backend"),
+    **_moved("fog_learning.backend", "fog_learning.serving", "exports:export_backend onnx:onnx_backend sessions:session_backend"),
+    **_moved("fog_learning.backend", "fog_learning.training.backends", "columns:preflight rows:row_sources stored:base_weights trial:preflight"),
+    "fog_learning.buffered.coding": "fog_learning.compression.channel",
+    **_moved("fog_learning.buffered", "fog_learning.protocols.buffered", "stepping:server turns:server"),
+    "fog_learning.choosing.checks": "fog_learning.compression.descriptor",
+    **_moved("fog_learning.choosing", "fog_learning.compression.auto", "gauge:chooser trend:chooser"),
+    **_moved(
+        "fog_learning.clusters",
+        "fog_learning.protocols.tree",
+        "awaited:head coded_messages:compressed cohort:calling head_coding:compressed member_coding:compressed",
+    ),
+    "fog_learning.codecs.rows": "fog_learning.compression.codecs.activations",
+    **_moved("fog_learning.codecs", "fog_learning.core.costs", "cuts:cut_codecs sizes:codec_sizes"),
+    "fog_learning.codecs.scheme": "fog_learning.job.compression_scheme",
+    **_moved("fog_learning.compression", "fog_learning.compression", "link_bytes:descriptor residual:error_feedback trail:reference"),
+    "fog_learning.core.ledger": "fog_learning.core.round_log",
+    "fog_learning.costs.steps": "fog_learning.core.costs.demands",
+    **_moved("fog_learning.costs", "fog_learning.job", "objectives place:node_profile"),
+    **_moved("fog_learning.data", "fog_learning.data", "parts:train_test streams:random_streams"),
+    **_moved("fog_learning.data", "fog_learning.data.array_files", "disk_rows idx npz shipped:sklearn_sets sklearn_sets"),
+    **_moved("fog_learning.data", "fog_learning.data.images", "augment image_rows:rows pixels"),
+    **_moved(
+        "fog_learning.data",
+        "fog_learning.data.requests",
+        "asked:prediction_inputs bare:prediction_inputs dataframes given:dataframes prediction_inputs served_columns",
+    ),
+    **_moved("fog_learning.data", "fog_learning.data.series", "by_time:holdout windows"),
+    **_moved("fog_learning.data", "fog_learning.data.splits", "arrivals exit_holdout partition public views"),
+    **_moved(
+        "fog_learning.data",
+        "fog_learning.data.tables",
+        "asked_tables:prediction choice:column_roles columns doubts:label_warnings encoding features:dataset label_warnings "
+        "prediction_tables:prediction table_files:files table_reader:reader",
+    ),
+    **_moved("fog_learning.environments", "fog_learning.research.environments", "blocks_settings:settings joined:base"),
+    "fog_learning.exits.holdout": "fog_learning.data.splits.exit_holdout",
+    "fog_learning.export.quiet": "fog_common.system.quiet_exporter",
+    **_moved(
+        "fog_learning.export",
+        "fog_learning.serving.export",
+        "anomalies:result classifiers:pushed columns:scale limits:plan names:pushed rating:evaluation rows:sample_inputs strings:screening",
+    ),
+    "fog_learning.inference.columns": "fog_learning.data.requests.served_columns",
+    **_moved("fog_learning.inference", "fog_learning.serving.inference", "joining:advancing texts:messages"),
+    "fog_learning.job.reading": "fog_learning.core.job_reader",
+    **_moved(
+        "fog_learning.job", "fog_learning.core.job_checks", "anomalies effects:unused_keys learner_checks:learner metrics startable train_options"
+    ),
+    **_moved(
+        "fog_learning.job",
+        "fog_learning.job",
+        "adaptation:sections arrivals:sections asynchrony:sections drift:drift_settings idle:ineffective_keys own_models:sections "
+        "place:node_profile public:sections schedule:lr_schedule scheme:compression_scheme shared:sections window_checks:checks",
+    ),
+    "fog_learning.job.groups": "fog_learning.models.groups",
+    **_moved("fog_learning.joint", "fog_learning.research.vertical", "member:members rollcall:junction segment:members source:members"),
+    "fog_learning.methods.base": "fog_learning.core.method",
+    **_moved("fog_learning.methods", "fog_learning.core.costs", "demands needs:demands"),
+    **_moved("fog_learning.methods", "fog_learning.protocols.rounds", "alarm rounds:closing"),
+    **_moved("fog_learning.methods", "fog_learning.protocols.tree", "agreement mixing"),
+    **_moved("fog_learning.methods", "fog_learning.research", "centralized distill fcddt fmtl fpl marl network_aware split"),
+    "fog_learning.methods.fcddt_front": "fog_learning.research.fcddt.front",
+    **_moved("fog_learning.methods.centralized", "fog_learning.research.centralized", "demands:costs source:center traffic:costs"),
+    **_moved("fog_learning.methods.distill", "fog_learning.research.distill", "costs:method plan:method server:machines student:machines"),
+    "fog_learning.methods.export.converter": "fog_learning.methods.export.method",
+    **_moved("fog_learning.methods.fcddt", "fog_learning.research.fcddt", "demands:costs state:trunk traffic:costs"),
+    **_moved("fog_learning.methods.fmtl", "fog_learning.research.fmtl", "costs:method server:machines solver:machines"),
+    "fog_learning.methods.fog.residuals": "fog_learning.methods.fog.aggregator",
+    "fog_learning.methods.fog.coding": "fog_learning.protocols.tree.compressed",
+    "fog_learning.methods.gossip.copies": "fog_learning.methods.gossip.method",
+    "fog_learning.methods.gossip.evaluation": "fog_learning.protocols.evaluator.federated",
+    **_moved("fog_learning.methods.marl", "fog_learning.research.marl", "rows:op_table state:messages"),
+    **_moved("fog_learning.methods.serve", "fog_learning.methods.serve", "remembered:entry shadowing:entry ways:chains"),
+    **_moved("fog_learning.models", "fog_learning.core", "card:model_card layout:model_card version1:model_card_v1"),
+    **_moved(
+        "fog_learning.models", "fog_learning.models", "branched:build drawn:initial_weights imported:module_cuts own:custom_checks shipped:user_code"
+    ),
+    **_moved("fog_learning.models", "fog_learning.serving.results", "learner_result:learner loaded result_file"),
+    **_moved(
+        "fog_learning.movement",
+        "fog_learning.protocols.offload.movement",
+        "closed:theory eras:lost_rows figures:costs prices:duals settings:descriptor stock:row_queue",
+    ),
+    **_moved("fog_learning.ops", "fog_learning.compression", "coded:vectors compress:ops"),
+    **_moved("fog_learning.ops", "fog_learning.core", "arrays first:first_weights row:op values:torch_weights"),
+    "fog_learning.ops.pulled": "fog_learning.methods.ditto.ops",
+    "fog_learning.ops.meta": "fog_learning.methods.per_fedavg.ops",
+    "fog_learning.ops.buffered": "fog_learning.protocols.buffered.ops",
+    **_moved("fog_learning.ops", "fog_learning.protocols.offload.movement", "moving:row_ops planning:planner_ops"),
+    "fog_learning.ops.sharing": "fog_learning.protocols.offload.sharing.ops",
+    **_moved("fog_learning.ops", "fog_learning.protocols.tree.ops", "consensus public:public_copies"),
+    **_moved("fog_learning.ops", "fog_learning.research", "cut:segments passes:segments"),
+    "fog_learning.ops.union": "fog_learning.research.centralized.ops",
+    **_moved("fog_learning.ops", "fog_learning.research.distill.ops", "outputs:consensus students:student"),
+    "fog_learning.ops.split": "fog_learning.research.fcddt.ops",
+    **_moved("fog_learning.ops", "fog_learning.research.fmtl.ops", "dual:dual_ascent dual_rows:solver relation:relations"),
+    **_moved("fog_learning.ops", "fog_learning.research.vertical.ops", "joint:training joint_rating:evaluation"),
+    **_moved("fog_learning.ops", "fog_learning.strategies", "average:fedavg axpy:fedavg combine:robust vetting:validation"),
+    **_moved("fog_learning.ops", "fog_learning.training", "adapt:adaptation evaluate:ops losses optimise:optimizers parcels:packed_rows train:ops"),
+    "fog_learning.protocols.vertical": "fog_learning.research.vertical",
+    **_moved("fog_learning.protocols.rounds", "fog_learning.protocols.rounds", "resting:slow_members valuation:contributions"),
+    **_moved("fog_learning.rater", "fog_learning.protocols.evaluator", "messages:remote task:descriptor"),
+    "fog_learning.reinforcement.plan": "fog_learning.research.marl.plan",
+    **_moved(
+        "fog_learning.rounds",
+        "fog_learning.core",
+        "formula:metric_formula ledger:round_log metrics:job_metrics rating:evaluation_sums scores:anomaly_scores worth:source_contributions",
+    ),
+    **_moved(
+        "fog_learning.rounds", "fog_learning.protocols.rounds", "conduct:strikes importance:sampling resting:slow_members valuation:contributions"
+    ),
+    **_moved("fog_learning.rounds", "fog_learning.strategies", "batching:commands merging:commands"),
+    "fog_learning.serving.drift": "fog_learning.serving.drift_statistics",
+    **_moved("fog_learning.star", "fog_learning.compression", "server_coding:channel trainer_coding:channel"),
+    "fog_learning.star.settings": "fog_learning.core.round_settings",
+    **_moved(
+        "fog_learning.star",
+        "fog_learning.protocols.star",
+        "coded_messages:messages counted:server own_state:trainer rounds:server trainer_ops:trainer",
+    ),
+    "fog_learning.star.averaging": "fog_learning.strategies.commands",
+    **_moved("fog_learning.tables", "fog_learning.data.tables.reader", "dialect:delimited limits:source"),
+    "fog_learning.training.counts": "fog_learning.core.class_counts",
+    "fog_learning.training.segments": "fog_learning.research.segments",
+    **_moved("fog_learning.training", "fog_learning.training", "restoring:learner supervised:local_loop"),
+    **_moved("fog_learning.training", "fog_learning.training.dp", "dp_sgd:sgd row_isolation row_norms"),
+    **_moved(
+        "fog_learning.training",
+        "fog_learning.training.flower",
+        "flower_module:module flower_privacy:privacy flower_release:releases flower_server:server flower_strategy:strategy",
+    ),
+    **_moved(
+        "fog_learning.training",
+        "fog_learning.training.process",
+        "breakpoints child export_trial launch libraries output:parent pipe project_modules strategy_child terminal",
+    ),
+    **_moved(
+        "fog_learning.training",
+        "fog_learning.training.torch_learner",
+        "torch_checks:checks torch_counts:private_evaluation torch_example:example_input torch_loaders:loaders torch_loop:loop",
+    ),
+    **_moved("fog_sim", "fog_lab", "campaign:campaigns experiments:papers"),
+    "fog_sim.chaos": "fog_lab.campaigns.chaos",
+    **_moved("fog_sim", "fog_lab.testbed", "bad_link secure_sum standins"),
+    **_moved("fog_sim.campaign", "fog_lab.campaigns", "books:oracles rows:moving_rows"),
+    **_moved("fog_sim.experiments", "fog_lab.papers.attacks", "hostile leakage leakage_attacks"),
+    **_moved(
+        "fog_sim.experiments", "fog_lab.papers.compression", "compression:codecs compression_auto:auto compression_runs:runs distill distill_runs"
+    ),
+    **_moved(
+        "fog_sim.experiments",
+        "fog_lab.papers.fcddt",
+        "fcddt_fig7:fig7 fcddt_fig8:fig8 fcddt_table2:table2 fcddt_table3:table3 fcddt_table4:table4 mixed_traffic training",
+    ),
+    **_moved(
+        "fog_sim.experiments",
+        "fog_lab.papers.fog",
+        "fog_accuracy:accuracy fog_cache:cache fog_contributions:contributions fog_costs:costs fog_error:error fog_grid:grid fog_live:live "
+        "fog_mobility:mobility fog_trees:trees fog_vs_fl",
+    ),
+    **_moved(
+        "fog_sim.experiments",
+        "fog_lab.papers.fpl",
+        "fpl_costs:costs fpl_fig5:fig5 fpl_fig6:fig6 fpl_learning:learning fpl_noisy:noisy fpl_runs:runs fpl_table1:table1",
+    ),
+    **_moved("fog_sim.experiments", "fog_lab.papers.inference", "early_exit early_exit_runs split_inference split_runs split_setting split_world"),
+    **_moved("fog_sim.experiments", "fog_lab.papers.marl", "marl_agents:agents marl_optimum:optimum marl_runs:runs marl_starts:starts marl_uav:uav"),
+    **_moved(
+        "fog_sim.experiments",
+        "fog_lab.papers.network_aware",
+        "naware_fig5:fig5 naware_fig6:fig6 naware_fig7:fig7 naware_fig8:fig8 naware_fleet:fleet naware_learning:learning naware_runs:runs "
+        "naware_scale:scale naware_solvers:solvers naware_table2:table2 naware_table3:table3 naware_theorems:theorems",
+    ),
+    **_moved("fog_sim.experiments", "fog_lab.papers.personalised", "fmtl_har fmtl_runs har personal:adaptation personal_runs:adaptation_runs"),
+    **_moved("fog_sim.experiments", "fog_lab.papers.stragglers", "fedbuff fedbuff_runs fog_async local_steps participation"),
+    **_moved("fog_sim.experiments", "fog_lab.papers.wireless", "aircomp wireless_factors:factors wireless_runs:runs wireless_scheduling:scheduling"),
+    "fog_sim.radio.assignment": "fog_sim.radio.scheduler",
+    **_moved("fogctl", "fogctl.prediction", "answers local_model media_rows raw_rows request_rows rows:request_rows served_answers sound_rows"),
+    "fogctl.output": "fogctl.show.output",
+    **_moved("fogctl", "fogctl.verbs", "doctor methods models nodes topology validate"),
+    **_moved("fogctl", "foglearn", "client files fleet following inference module_source:registry result settings signer:client silence:client"),
+    **_moved("fogctl", "foglearn.fleet", "local_fleet tap"),
+    **_moved("fogctl.fleet", "fog_lab.testbed", "testbed:split_fleet tls_fleet"),
+    **_moved("fogctl.fleet", "foglearn.demo", "loop_demo:retraining_loop proxy:bad_network unequal:unequal_fleet"),
+    "fogctl.show.rows": "fogctl.show.row_movement",
+    "fogctl.verbs.push": "fogctl.verbs.registry",
+    **_moved("foglearn", "foglearn", "module_source:registry signer:client silence:client"),
+    **_moved("foglearn.fleet", "fog_lab.testbed", "testbed:split_fleet tls_fleet"),
+    **_moved("foglearn.fleet", "foglearn.demo", "loop_demo:retraining_loop proxy:bad_network unequal:unequal_fleet"),
+}
+"""A module that no longer exists -> the module that has its names. The row of a package holds for all modules inside it."""
+
+BECAME_PACKAGES: Final[dict[str, str]] = {
+    "fog_agent.daemon": "fog_agent.daemon.service",
+    "fog_common.runtime.checkpoints": "fog_common.runtime.checkpoints.record",
+    "fog_common.runtime.host": "fog_common.runtime.host.host",
+    "fog_common.wire.serving": "fog_common.wire.serving.deployment",
+    "fog_coordinator.state.jobs": "fog_coordinator.state.jobs.job",
+    "fog_coordinator.state.nodes": "fog_coordinator.state.nodes.node",
+    "fog_learning.data.images": "fog_learning.data.images.folders",
+    "fog_learning.data.series": "fog_learning.data.series.timeline",
+    "fog_learning.data.tables": "fog_learning.data.tables.dataset",
+    "fog_learning.training.flower": "fog_learning.training.flower.client",
+    "fog_learning.training.process": "fog_learning.training.process.parent",
+    "fog_learning.training.torch_learner": "fog_learning.training.torch_learner.learner",
+}
+"""A module whose name is now that of a package -> the module that has its names. The package needs `deprecation.old_names`."""
+
+NAMES: Final[dict[str, str | Kept | Gone]] = {
+    "fog_agent.store.JobStore": "fog_agent.worker.checkpoint_store.CheckpointStore",
+    "fog_agent.worker.RETRY_SAVE_S": "fog_agent.worker.checkpoint_queue.RETRY_S",
+    **_moved("fog_agent.worker", "fog_agent.worker.core", "LEAST_S REPORT_S"),
+    **_moved("fog_agent.worker", "fog_agent.worker.threads", "MEMORY_S Worker main"),
+    "fog_agent.worker.Workbench": "fog_learning.core.backend.Backend",
+    "fog_agent.worker.diary.Diary": "fog_agent.worker.log_lines.LogLines",
+    "fog_agent.worker.disk.DiskThread": "fog_agent.worker.checkpoint_store.CheckpointThread",
+    "fog_agent.worker.odometer.Odometer": "fog_agent.worker.counters.UsageCounter",
+    "fog_agent.worker.saving.Saving": "fog_agent.worker.checkpoint_queue.CheckpointQueue",
+    "fog_agent.worker.store.JobStore": "fog_agent.worker.checkpoint_store.CheckpointStore",
+    **_moved("fog_agent.worker.threads", "fog_common.system.heap", "KEPT_BYTES MAPPED_BYTES"),
+    "fog_agent.worker.warrant.Warrant": "fog_agent.worker.table_trust.TableTrust",
+    "fog_common.copies.Copies": "fog_common.runtime.replicas.replication.Replication",
+    "fog_common.energy.model.JoulesPerByte": Kept("fog_common.energy.deprecated.JoulesPerByte", "fog_common.energy.hardware.RADIOS"),
+    "fog_common.energy.model.modelled": Kept("fog_common.energy.deprecated.modelled", "EnergyConfig.model(tier).work(...)"),
+    "fog_common.energy.radios.LTE": Kept("fog_common.energy.deprecated.LTE", "fog_common.energy.hardware.LTE"),
+    "fog_common.energy.radios.OLD_WIFI": Kept("fog_common.energy.deprecated.OLD_WIFI", "fog_common.energy.hardware.OLD_WIFI"),
+    "fog_common.energy.radios.Radio": Kept("fog_common.energy.deprecated.Radio", "fog_common.energy.hardware.Radio"),
+    "fog_common.energy.radios.WIFI": Kept("fog_common.energy.deprecated.WIFI", "fog_common.energy.hardware.WIFI"),
+    "fog_common.energy.radios.radio": Kept("fog_common.energy.deprecated.radio", "fog_common.energy.hardware.Radio"),
+    **_moved("fog_common.machine", "fog_common.runtime.ref_traversal", "map_refs refs_in"),
+    "fog_common.mail.Mail": "fog_common.runtime.delivery.outbox.Outbox",
+    "fog_common.metrics.OP_FAMILIES": Kept("fog_common.telemetry.deprecated.OP_FAMILIES", "fog_learning.core.op.Op.family"),
+    "fog_common.metrics.REFUSED_UPDATES": Kept("fog_common.telemetry.deprecated.REFUSED_UPDATES", "Measure.reason"),
+    **_moved("fog_common.runtime.computes", "fog_common.runtime.host.host", "end:_end_op ran:_store_outputs"),
+    "fog_common.runtime.copies.Copies": "fog_common.runtime.replicas.replication.Replication",
+    "fog_common.runtime.hosted.Hosted": "fog_common.runtime.host.state.HostState",
+    "fog_common.runtime.mail.Mail": "fog_common.runtime.delivery.outbox.Outbox",
+    "fog_common.runtime.past.Past": "fog_common.runtime.host.task.Rollback",
+    "fog_common.runtime.patience.Patience": "fog_common.runtime.replicas.timeouts.Timeouts",
+    "fog_common.runtime.reception.Reception": "fog_common.runtime.host.serving.Serving",
+    "fog_common.runtime.shelf.Shelf": "fog_common.runtime.checkpoints.index.CheckpointIndex",
+    "fog_common.runtime.unheard.Unheard": "fog_common.runtime.delivery.undelivered.Undelivered",
+    "fog_common.shelf.Shelf": "fog_common.runtime.checkpoints.index.CheckpointIndex",
+    "fog_common.unheard.Unheard": "fog_common.runtime.delivery.undelivered.Undelivered",
+    "fog_coordinator.accounts.ration.Ration": "fog_coordinator.security.rate_limit.RateLimit",
+    "fog_coordinator.letters.Letters": "fog_coordinator.routing.result_intake.ResultIntake",
+    "fog_coordinator.lifecycle.docket.Docket": "fog_coordinator.fleet.fleet_state.FleetState",
+    "fog_coordinator.placement.steady.Steady": "fog_coordinator.planning.hysteresis.Hysteresis",
+    "fog_coordinator.shell.app.GATHER_S": "fog_coordinator.shell.process.GATHER_S",
+    "fog_coordinator.state.book.Book": "fog_coordinator.state.jobs.job_table.JobTable",
+    **_moved("fog_coordinator.state.broker_users", "fog_coordinator.security.user_directories", "COMMANDS RESPONSES USERS_PER_BATCH"),
+    "fog_learning.buffered.coding.BufferCoding": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
+    "fog_learning.buffered.coding.TurnCoding": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
+    "fog_learning.buffered.costs.demands": Kept("fog_learning.deprecated.demands", "Method.variant(job).demands"),
+    "fog_learning.buffered.descriptor.build": Kept("fog_learning.deprecated.build", "Method.variant(job).build"),
+    "fog_learning.buffered.descriptor.check": Kept("fog_learning.deprecated.check", "Method.variant(job).check"),
+    "fog_learning.clusters.coded_messages.slot_of": Kept("fog_learning.deprecated.slot_of", "int(key)"),
+    "fog_learning.clusters.head_coding.HeadCoding": "fog_learning.protocols.tree.compressed.CompressedHead",
+    "fog_learning.clusters.intake.Vetted": "fog_learning.protocols.tree.intake.Intake",
+    "fog_learning.clusters.member_coding.MemberCoding": "fog_learning.protocols.tree.compressed.CompressedMember",
+    "fog_learning.compression.descriptor.allowing": Kept("fog_learning.deprecated.allowing", "fog_learning.compression.channel.decode"),
+    "fog_learning.data.doubts.doubts": "fog_learning.data.tables.label_warnings.likely_mistakes",
+    "fog_learning.data.images.GREY": "fog_learning.data.images.pixels.GREY",
+    "fog_learning.data.moments.CHUNK_VALUES": "fog_learning.data.lazy.BLOCK_VALUES",
+    **_moved("fog_learning.job", "fog_learning.job.checks", "check check_topology:_check_topology refuse_idle"),
+    **_moved(
+        "fog_learning.job",
+        "fog_learning.job.sections",
+        "Budgets Count Data Evaluation Fraction Job:JobFile Layer MAX_NODES Nodes NotNegative Partition Placing Positive Privacy Resources Select "
+        "Stragglers Topology Train Weights:Prices job_spec",
+    ),
+    "fog_learning.job.aggregation.applied": Kept("fog_learning.deprecated.applied", "fog_learning.job.aggregation.tolerated"),
+    "fog_learning.job.learner_checks.with_project": "fog_learning.core.job_checks.learner.with_projects",
+    "fog_learning.joint.costs.rated": "fog_learning.research.vertical.costs.collects",
+    "fog_learning.joint.rollcall.RollCall": "fog_learning.research.vertical.junction.JunctionTask",
+    **_moved(
+        "fog_learning.methods",
+        "fog_learning.core.registry",
+        "GROUP METHODS Methods OF_DATA OF_JOBS method_of own_terms plan_of resolve_method rounds_of",
+    ),
+    "fog_learning.methods.ditto.method.RATE": "fog_learning.methods.ditto.method.EVALUATE",
+    "fog_learning.methods.fcddt.state.TrunkState": "fog_learning.research.fcddt.trunk.Trunk",
+    "fog_learning.methods.fedavg.method.ASYNCHRONOUS": Kept("fog_learning.deprecated.ASYNCHRONOUS", "METHOD.variant(job)"),
+    "fog_learning.methods.fedavg.method.variant": Kept("fog_learning.deprecated.variant", "METHOD.variant"),
+    "fog_learning.methods.fmtl.server.RelatingServer": "fog_learning.research.fmtl.machines.MultiTaskServer",
+    "fog_learning.methods.fog.coding.check_coding": "fog_learning.methods.fog.method._check_compression",
+    "fog_learning.methods.fog.coding.InnerCoding": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
+    "fog_learning.methods.fog.coding.LeafCoding": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
+    "fog_learning.methods.fog.coding.RootCoding": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
+    "fog_learning.methods.fog.coding.TreeCodecs": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
+    "fog_learning.methods.fog.coding.without_models": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
+    "fog_learning.methods.fog.residuals.TreeReceipts": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
+    "fog_learning.methods.needs.fedavg": "fog_learning.protocols.star.demands.demands",
+    "fog_learning.methods.needs.centralized": "fog_learning.research.centralized.costs.demands",
+    "fog_learning.methods.needs.fcddt": "fog_learning.research.fcddt.costs.demands",
+    "fog_learning.methods.needs.NEEDS": Kept("fog_learning.deprecated.NEEDS", "fog_learning.core.registry.METHODS[name].demands"),
+    "fog_learning.methods.needs.Needs": Kept("fog_learning.deprecated.Needs", "the type of fog_learning.core.method.Method.demands"),
+    "fog_learning.movement.eras.Eras": "fog_learning.protocols.offload.movement.lost_rows.LostTrainers",
+    **_moved(
+        "fog_learning.movement.stock",
+        "fog_learning.protocols.offload.movement.row_queue",
+        "Begun:RoundRows Held:HeldRows Lot:PortionKey Sent:SentParcel Stock:RowQueue",
+    ),
+    "fog_learning.ops.average.server_opt": "fog_learning.strategies.server_optimizers.server_opt",
+    "fog_learning.ops.combine.clipped": Kept("fog_learning.deprecated.clipped", "foglearn.ClippedMean"),
+    "fog_learning.ops.combine.krum": Kept("fog_learning.deprecated.krum", "foglearn.Krum"),
+    "fog_learning.ops.sharing.SharedRows": "fog_learning.training.packed_rows.SharedRows",
+    "fog_learning.rater.messages.RATER": "fog_learning.protocols.evaluator.remote.EVALUATOR",
+    **_moved(
+        "fog_learning.rater.remote", "fog_learning.protocols.evaluator.remote", "RemoteRating:RemoteEvaluation rated_remotely:evaluated_remotely"
+    ),
+    "fog_learning.rater.task.Rater": "fog_learning.protocols.evaluator.descriptor.Evaluator",
+    "fog_learning.rounds.conduct.Conduct": "fog_learning.protocols.rounds.strikes.Strikes",
+    "fog_learning.serving.export.files.COPIES": "fog_learning.serving.export.memory.LOAD_COPIES",
+    "fog_learning.star.averaging.averaging": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
+    **_moved("fog_learning.star.counted", "fog_learning.research.network_aware.machines", "SUMS summed"),
+    "fog_learning.star.descriptor.idle_at_server": Kept("fog_learning.deprecated.idle_at_server", "plan.idle_optimizer_keys()"),
+    "fog_learning.star.own_state.OwnState": "fog_learning.protocols.star.trainer.Trainer",
+    "fog_learning.star.rounds.ServerRounds": "fog_learning.protocols.star.server.Server",
+    "fog_learning.star.server_coding.ServerCoding": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
+    "fog_learning.star.trainer_coding.TrainerCoding": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
+    **_moved("fog_sim.chaos", "fog_lab.campaigns.inspector", "MAX_BACKLOG Outcome:Played"),
+    "fog_sim.links.Link": Kept("fog_sim.deprecated.Link", "fog_sim.links.LinkModel"),
+    "fogctl.following.follow": "fogctl.watching.follow",
+    "fogctl.result.written_lines": "fogctl.show.written.written_lines",
+}
+"""A name that was renamed, or is not in the module that MODULES gives -> where it is. A module that still exists needs `deprecation.old_names`."""
+
+
+def _amount(value: Any) -> float:
+    if isinstance(value, bool) or not isinstance(value, int | float) or not value >= 0:
+        raise ValueError("expected a number ≥ 0")
+    return float(value)
+
+
+def _flat_radio(joules_per_byte: Any) -> dict[str, float]:
+    return dict.fromkeys(("send_j", "receive_j"), _amount(joules_per_byte))
+
+
+JOULES_PER_BYTE: Final = {"lan": 1e-8, "wifi": 1.7e-6, "lte": 2.0e-6}
+"""Defaults of `energy.joules_per_byte`."""
+
+
+def _agent_link(by_link: Any, energy: dict[str, Any]) -> dict[str, Any]:
+    if not isinstance(by_link, dict) or by_link.keys() - JOULES_PER_BYTE.keys():
+        raise ValueError("expected a mapping with the keys lan, lte, wifi")
+    link = energy.get("link", "lan")
+    if not isinstance(link, str) or link not in JOULES_PER_BYTE:
+        raise ValueError("this deprecated key needs link: lan, lte or wifi; remove it")
+    return {"link": {name: _flat_radio(joules) for name, joules in (JOULES_PER_BYTE | by_link).items()}[link]}
+
+
+def _agent_core(joules_per_flop: Any, energy: dict[str, Any]) -> dict[str, Any]:
+    raise ValueError("only a --links file has this key; for an agent write core_w, the joules per FLOP times the FLOP/s of one core")
+
+
+def _simulated_link(joules_per_byte: Any, link: dict[str, Any]) -> dict[str, Any]:
+    if "radio" in link:
+        raise ValueError("radio replaces this deprecated key; remove one of the two")
+    return {"radio": _flat_radio(joules_per_byte)}
+
+
+def _simulated_core(joules_per_flop: Any, node: dict[str, Any]) -> dict[str, Any]:
+    if "core_w" in node:
+        raise ValueError("core_w replaces this deprecated key; remove one of the two")
+    flops = node.get("flops", 4e9)
+    if not isinstance(flops, int | float) or not flops > 0:
+        raise ValueError("this key needs flops, a number > 0")
+    return {"core_w": _amount(joules_per_flop) * flops}
+
+
+KEYS: Final[dict[str, dict[str, str | Rewrite]]] = {
+    "fog_common.energy.model.EnergyConfig": {"joules_per_byte": _agent_link, "joules_per_flop": _agent_core},
+    "fog_sim.links.LinkModel": {"joules_per_byte": _simulated_link},
+    "fog_sim.links.NodeModel": {"joules_per_flop": _simulated_core},
+}
+"""The struct of a section, by its present name -> an old key -> its new name, or how to rewrite it."""

@@ -1,0 +1,141 @@
+"""Makes the old modules and names of `fog_common.compat.aliases` importable, with a warning.
+
+Nothing here runs, and the table is not loaded, until an import or an attribute is not found in the usual way.
+"""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from collections.abc import Callable, Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder
+from types import CodeType, ModuleType
+from typing import Any, Final
+
+PACKAGES: Final = ("fog_common.", "fog_learning.", "fog_agent.", "fog_coordinator.", "fog_sim.", "fog_lab.", "foglearn.", "fogctl.")
+_WARNED: Final[dict[Any, Any]] = {}
+
+
+def warn(old: str, new: str, stacklevel: int = 2) -> None:
+    """Warn that `old` is deprecated. stacklevel: as in `warnings.warn`; by default the warning names the caller of the function that warns.
+
+    It is a FutureWarning, because Python hides a DeprecationWarning outside `__main__`.
+    """
+    warnings.warn(f"{old} is deprecated; use {new} instead", FutureWarning, stacklevel=stacklevel + 1)
+
+
+def warn_operator(text: str) -> None:
+    """Warn of a command or a key of a file, for which no line of Python is at fault. The same text is shown once."""
+    warnings.warn_explicit(text, FutureWarning, "<foglearn>", 0, __name__, _WARNED)
+
+
+def install() -> None:
+    """Let imports find the old modules. The finder comes last, so a module that exists never reaches it."""
+    if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
+        sys.meta_path.append(_Finder())
+
+
+def old_names(module: str) -> Callable[[str], Any]:
+    """Return the `__getattr__` for a module that still exists and has lost names."""
+
+    def find(name: str) -> Any:
+        folders = vars(sys.modules[module]).get("__path__")
+        if folders and PathFinder.find_spec(f"{module}.{name}", folders):  # `from package import module` asks for the attribute first
+            raise _unknown(module, name)
+        return _old_name(module, name)
+
+    return find
+
+
+def _unknown(module: str, name: str) -> AttributeError:
+    return AttributeError(f"module {module!r} has no attribute {name!r}")
+
+
+def _old_name(module: str, name: str, successor: ModuleType | None = None) -> Any:
+    """The object that `module.name` stands for. ImportError if it is gone for good, AttributeError if it is unknown."""
+    if name.startswith("__"):
+        raise _unknown(module, name)
+    from fog_common.compat.aliases import BECAME_PACKAGES, MODULES, NAMES, Gone, Kept
+
+    old = f"{module}.{name}"
+    if old in MODULES:
+        return import_module(old)
+    row = NAMES.get(old)
+    if row is None and module in BECAME_PACKAGES and hasattr(import_module(BECAME_PACKAGES[module]), name):
+        row = f"{BECAME_PACKAGES[module]}.{name}"
+    if row is None:
+        if successor is None:
+            raise _unknown(module, name)
+        found = getattr(successor, name)
+        is_submodule = isinstance(found, ModuleType) and found.__name__ == f"{successor.__name__}.{name}"
+        return import_module(old) if is_submodule else found  # only the old module has the old names
+    if isinstance(row, Gone):  # `from … import` would replace the message of an AttributeError
+        raise ImportError(f"{old} no longer exists: {row.advice}")
+    place, instead = row if isinstance(row, Kept) else (row, row)
+    warn(old, instead, stacklevel=3)
+    home, _, attribute = place.rpartition(".")
+    return getattr(import_module(home), attribute)
+
+
+class _OldModule(ModuleType):
+    """Reads and writes the names of the module that replaces it."""
+
+    __successor__: ModuleType
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "__all__":
+            return [each for each in dir(self) if not each.startswith("_")]
+        return _old_name(self.__name__, name, self.__successor__)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name.startswith("__") or isinstance(value, _OldModule):  # set by the import system
+            super().__setattr__(name, value)
+        else:
+            setattr(self.__successor__, name, value)
+
+    def __delattr__(self, name: str) -> None:
+        delattr(self.__successor__, name)
+
+    def __dir__(self) -> list[str]:
+        from fog_common.compat.aliases import NAMES, Gone
+
+        rows = [old.rpartition(".") for old, row in NAMES.items() if not isinstance(row, Gone)]
+        return sorted({*dir(self.__successor__), *(name for module, _, name in rows if module == self.__name__)})
+
+
+class _Loader:
+    def __init__(self, new: str) -> None:
+        self._new = new
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        module = _OldModule(spec.name)
+        module.__successor__ = import_module(self._new)
+        return module
+
+    def exec_module(self, module: ModuleType) -> None:
+        warn(module.__name__, self._new)
+
+    def get_code(self, name: str) -> CodeType:
+        """Return what `python -m OLD` runs."""
+        warn_operator(f"python -m {name} is deprecated; use python -m {self._new} instead")
+        return compile(f"import runpy; runpy.run_module({self._new!r}, run_name='__main__', alter_sys=True)", name, "exec")
+
+
+class _Finder:
+    def find_spec(self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if not name.startswith(PACKAGES):
+            return None
+        from importlib.util import find_spec
+
+        from fog_common.compat.aliases import MODULES
+
+        old = max((old for old in MODULES if f"{name}.".startswith(f"{old}.")), key=len, default=None)
+        if old is None:
+            return None
+        new = MODULES[old] + name.removeprefix(old)
+        if (found := find_spec(new)) is None:
+            return None
+        loader: Any = _Loader(new)
+        is_package = found.submodule_search_locations is not None or any(each.startswith(f"{name}.") for each in MODULES)
+        return ModuleSpec(name, loader, origin=found.origin, is_package=is_package)

@@ -1,0 +1,72 @@
+"""The format version of everything that foglearn stores.
+
+Versions 1 and 2 carry no mark, so a reader tells them apart by their fields. From version 3 on, every record names its version.
+
+Where each format is marked and converted:
+
+- checkpoints (key `format`): fog_learning/migrations.py
+- the agent's state files (`format_version`): fog_agent/shared/state_files.py, fog_agent/daemon/node/assignment_files.py
+- the journal (row `format` of the table `meta`): fog_coordinator/restart/migrations.py
+- results (`foglearn_format`): fog_learning/serving/results/result_file.py
+- records of the registry: fog_coordinator/registry/records.py
+- numbered on their own, from 1: loops (fog_coordinator/state/retraining.py), captured rows and the reference for drift (fog_agent/worker/monitor/), and a
+  job's copy of those rows (fog_learning/training/captured.py)
+- backups (`format` in backup.json, numbered on their own): fog_coordinator/shell/backup.py
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+
+from fog_common.errors import ConfigError
+
+FORMAT: Final = 3
+"""The version that this release writes, and the newest that it reads."""
+CHECKPOINT_FORMAT: Final = 4
+"""The newest version of checkpoints. Only jobs whose state differs from version 3 write it, so that the others also run on older nodes."""
+
+
+class FormatError(ConfigError):
+    """Stored data has a format version that this release cannot read. Whoever catches it leaves the data as it is."""
+
+
+def check_format(what: str, found: object, newest: int = FORMAT) -> int:
+    """Check the version that a stored record names.
+
+    Args:
+        what: The record and where it is, for the message.
+        found: Its mark, as it was decoded.
+        newest: The newest version of this kind of record.
+
+    Returns:
+        The version.
+
+    Raises:
+        FormatError: The version is newer than that, or is no version at all.
+    """
+    if type(found) is not int or not 1 <= found <= newest:
+        raise FormatError(
+            f"{what} has format version {found!r:.40}, and this foglearn reads versions 1 to {newest}. "
+            "It is left as it is; open it with the release that wrote it, or a later one"
+        )
+    return found
+
+
+class _Marked(msgspec.Struct):
+    format: Any = msgspec.UNSET
+
+
+def check_json_format(what: str, text: bytes) -> None:
+    """Check the key `format` of a JSON record before its other keys are read. A text without that key passes, as does one that is no JSON object.
+
+    Raises:
+        FormatError: As of `check_format`.
+    """
+    try:
+        found = msgspec.json.decode(text, type=_Marked).format
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return
+    if found is not msgspec.UNSET:
+        check_format(what, found)

@@ -1,0 +1,74 @@
+"""Ed25519 keys, and signatures of modules and projects. The package cryptography is imported by the first call."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, TypeVar
+
+from msgspec.structs import replace
+
+from fog_common.wire.files.modules import ShippedModule
+from fog_common.wire.files.projects import ShippedProject
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+Code = TypeVar("Code", ShippedModule, ShippedProject)
+
+
+def new_key() -> bytes:
+    """The file of a new private key: PKCS #8 in PEM, without a passphrase."""
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+    return Ed25519PrivateKey.generate().private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+
+
+def private_key(content: bytes, passphrase: Callable[[], str] = str) -> Ed25519PrivateKey:
+    """The key in a file of OpenSSL (PKCS #8) or OpenSSH. passphrase: is asked if the key is encrypted. ValueError says why there is no key."""
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+    from cryptography.hazmat.primitives.serialization import load_pem_private_key, load_ssh_private_key
+
+    load = load_ssh_private_key if b"OPENSSH PRIVATE KEY" in content else load_pem_private_key
+    why = "it is not a private key in the format of OpenSSL (PEM) or OpenSSH"
+    try:
+        try:
+            key = load(content, None)
+        except TypeError:  # it is encrypted
+            why = "its passphrase is wrong or missing"
+            key = load(content, passphrase().encode())
+    except (TypeError, ValueError):
+        raise ValueError(why) from None
+    except UnsupportedAlgorithm as error:
+        raise ValueError(str(error)) from None
+    if not isinstance(key, Ed25519PrivateKey):
+        raise ValueError("it is not an Ed25519 key")
+    return key
+
+
+def public_line(key: Ed25519PrivateKey) -> str:
+    """'ssh-ed25519 AAAA…', for an agent's policy."""
+    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+    return key.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()
+
+
+def signed(module: Code, key: Ed25519PrivateKey) -> Code:
+    return replace(module, key=public_line(key), signature=key.sign(module.statement).hex())
+
+
+def is_signed(module: ShippedModule | ShippedProject) -> bool:
+    """Whether the key that the module or project names has signed its statement."""
+    from cryptography.exceptions import InvalidSignature
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+    from cryptography.hazmat.primitives.serialization import load_ssh_public_key
+
+    try:
+        key = load_ssh_public_key(module.key.encode())
+        if not isinstance(key, Ed25519PublicKey):
+            return False
+        key.verify(bytes.fromhex(module.signature), module.statement)
+    except (InvalidSignature, ValueError):
+        return False
+    return True

@@ -1,0 +1,44 @@
+"""The ciphers of `cryptography`, and the kernel's random bytes."""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
+
+from fog_common.crypto.cipher import Cipher, CipherName, Primitives
+from fog_common.errors import WireError
+from fog_common.identity.keys import derived
+from fog_common.wire.tensors import Buffer
+
+
+class _Cipher:
+    __slots__ = ("_aead",)
+
+    def __init__(self, name: CipherName, key: bytes) -> None:
+        self._aead = AESGCM(key) if name == "aes-gcm" else ChaCha20Poly1305(key)
+
+    def seal_into(self, nonce: bytes, plain: Buffer, associated: bytes, into: bytearray | memoryview) -> None:
+        self._aead.encrypt_into(nonce, plain, associated, into)
+
+    def open(self, nonce: bytes, sealed: Buffer, associated: bytes) -> bytes:
+        try:
+            return self._aead.decrypt(nonce, sealed, associated)
+        except InvalidTag:
+            raise WireError("the bytes were altered, or sealed with another key", "wrong_seal") from None
+
+
+class _Primitives:
+    def derived(self, secret: bytes, info: bytes) -> bytes:
+        return derived(secret, info)
+
+    def cipher(self, name: CipherName, key: bytes) -> Cipher:
+        return _Cipher(name, key)
+
+    def random(self, size: int) -> bytes:
+        return os.urandom(size)
+
+
+PRIMITIVES: Final[Primitives] = _Primitives()

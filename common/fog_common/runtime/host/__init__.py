@@ -1,0 +1,8 @@
+"""TODO"""
+
+from typing import TYPE_CHECKING
+
+from fog_common.compat.deprecation import old_names
+
+if not TYPE_CHECKING:
+    __getattr__ = old_names(__name__)

@@ -1,0 +1,45 @@
+"""Ties a child's life to its parent's: the kernel kills the child when the thread that started it is gone (Linux).
+
+    python -m fog_common.system.tether PARENT_PID COMMAND…
+
+The tether is a program of its own instead of a `preexec_fn`, because no code may run between fork and exec in a process with threads.
+On other systems it only runs the command, and the end of a worker's socket ends the worker.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import signal
+import sys
+
+_PR_SET_PDEATHSIG = 1
+
+
+def tethered(*command: str) -> list[str]:
+    """Return a command that runs `command` tied to this process. The tether needs only the standard library, so it skips `site`."""
+    return [sys.executable, "-IS", __file__, str(os.getpid()), *command]
+
+
+def die_with_parent(parent: int) -> None:
+    """Tie this process to its parent, also over exec. Exits at once if `parent` is not its parent (any more)."""
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    if os.getppid() != parent:  # the parent died before the call
+        os._exit(1)
+
+
+def go_first() -> None:
+    """Let the kernel kill this child, and not its parent, when memory runs out."""
+    with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
+        file.write("500")
+
+
+if __name__ == "__main__":
+    die_with_parent(int(sys.argv[1]))
+    go_first()
+    try:
+        os.execvp(sys.argv[2], sys.argv[2:])
+    except OSError as error:
+        sys.exit(f"cannot run {sys.argv[2]}: {error.strerror}")

@@ -1,0 +1,201 @@
+"""Control messages as payloads of a bounded size, and back. Pure.
+
+A message that is longer than a part travels as several `MessagePart` messages, in order, on the topic of the message. The receiver puts them
+together; a message of which a part was lost is given up when the sender's next message begins. What is repeated until it is confirmed
+(Desired, Request) comes again whole, what is not (Heartbeat) is replaced by the next one.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from fog_common.errors import TooLarge, WireError
+from fog_common.ids import COORDINATOR
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Control, MessagePart
+
+PART_BYTES: Final = 100_000
+"""Payload of a part, in bytes, also where the sender's own broker takes more: a broker on the way may take only 128 KB (AWS IoT)."""
+MAX_MESSAGE_BYTES: Final = 16_000_000
+"""Of a message in parts."""
+MAX_WAITING_BYTES: Final = 64_000_000
+"""Of all unfinished messages of a receiver; those of one sender never hold more than one of the longest messages."""
+MAX_SENDERS: Final = 10_000
+MAX_OPEN: Final = 64
+"""Messages of a sender that are remembered, finished ones too, so that a repeated part is known."""
+MAX_BUILTINS_BYTES: Final = 1_000_000
+"""Of the sections without a type (job files, arguments) in a message of anybody but the coordinator: a byte may become an object of 64 bytes."""
+ENVELOPE_BYTES: Final = 200
+"""Most that a MessagePart adds to its data: tag, field names, id, numbers."""
+SMALLEST_PART_BYTES: Final = 1000
+"""Of data, but for the last part of a message."""
+MAX_ID: Final = 100
+
+
+@dataclasses.dataclass(slots=True)
+class _Unfinished:
+    """A message of which parts are missing; `count` is 0 once it is finished."""
+
+    id: str
+    count: int
+    parts: dict[int, bytes] = dataclasses.field(default_factory=dict)
+    size: int = 0
+
+
+@dataclasses.dataclass(slots=True)
+class _Sender:
+    """Messages of one sender by kind, the newest last, and their bytes."""
+
+    messages: dict[str, _Unfinished] = dataclasses.field(default_factory=dict)
+    size: int = 0
+
+
+def smallest(*limits: int) -> int:
+    """The smallest limit that is known; 0 = none is."""
+    return min((limit for limit in limits if limit), default=0)
+
+
+def dropping(payload_bytes: int) -> str:
+    """A node's finding about its broker, for a person. payload_bytes: as in Profile."""
+    return (
+        f"the broker silently drops messages longer than about {payload_bytes // 1024} KiB, so that tensors travel in small pieces; "
+        "raise its limit (message_size_limit in mosquitto.conf) to 262144 B or more"
+    )
+
+
+class ControlCodec:
+    """Control messages of one connection. name: of the process, unique among its lives; the ids of messages in parts begin with it."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name[: MAX_ID // 2]
+        self._sent = 0
+        self._limit = PART_BYTES
+        self._senders: dict[str, _Sender] = {}
+        self._waiting = 0
+
+    # -- out ---------------------------------------------------------------------------------
+
+    def connected(self, max_payload: int) -> None:
+        """max_payload: largest payload that the broker takes, in bytes; 0 = unknown."""
+        self._limit = min(PART_BYTES, max_payload or PART_BYTES)
+
+    def payloads(self, message: Control) -> list[bytes]:
+        """The message as payloads to publish in this order on one topic. TooLarge for a message over MAX_MESSAGE_BYTES."""
+        whole = messages.encode(message)
+        if len(whole) <= self._limit:
+            return [whole]
+        if len(whole) > MAX_MESSAGE_BYTES:
+            raise TooLarge(len(whole), MAX_MESSAGE_BYTES, f"{type(message).__name__} message")
+        self._sent += 1
+        step = max(SMALLEST_PART_BYTES, self._limit - ENVELOPE_BYTES)
+        data = [whole[begin : begin + step] for begin in range(0, len(whole), step)]
+        id = f"{self._name}.{self._sent}"
+        return [messages.encode(MessagePart(id, index, len(data), piece)) for index, piece in enumerate(data)]
+
+    # -- in ----------------------------------------------------------------------------------
+
+    @property
+    def waiting_bytes(self) -> int:
+        """Of unfinished messages."""
+        return self._waiting
+
+    def message(self, sender: str, kind: str, payload: bytes) -> Control | None:
+        """The message that `payload` is or completes; None while parts of it are missing, and for a part that came before.
+
+        sender, kind: of the topic; each pair has at most one unfinished message. WireError for a payload that is dropped, with the
+        reason; the parts that came before it are dropped as well if it contradicts them.
+        """
+        message = messages.decode(payload)
+        if not isinstance(message, MessagePart):
+            return message
+        whole = self._add(sender, kind, message)
+        if whole is None:
+            return None
+        if sender != COORDINATOR and (size := _builtins_bytes(whole)) > MAX_BUILTINS_BYTES:
+            raise TooLarge(size, MAX_BUILTINS_BYTES, "job files in a control message")
+        inner = messages.decode(whole, MAX_MESSAGE_BYTES)
+        if isinstance(inner, MessagePart):
+            raise WireError("a part within a part", "bad_part")
+        return inner
+
+    def _add(self, name: str, kind: str, part: MessagePart) -> bytes | None:
+        """The encoding of the message, if this part completes it."""
+        _check(part)
+        sender = self._senders.pop(name, None) or _Sender()
+        self._senders[name] = sender  # the newest is the last
+        known = sender.messages.get(kind)
+        if known is None or known.id != part.id:
+            self._forget(sender, kind)
+            known = _Unfinished(part.id, part.count)
+        elif not known.count or known.parts.get(part.index) == part.data:
+            return None  # a repeated part
+        elif known.count != part.count or part.index in known.parts:
+            self._forget(sender, kind)
+            raise WireError(f"part {part.index} of {part.count} contradicts another part of the same message", "bad_part")
+        if (size := known.size + len(part.data)) > MAX_MESSAGE_BYTES:
+            self._forget(sender, kind)
+            raise TooLarge(size, MAX_MESSAGE_BYTES, "control message in parts")
+        self._forget(sender, kind)
+        known.parts[part.index], known.size = part.data, size
+        whole = None
+        if len(known.parts) == known.count:
+            whole = b"".join(known.parts[index] for index in range(known.count))
+            known = _Unfinished(part.id, 0)
+        sender.messages[kind] = known
+        sender.size += known.size
+        self._waiting += known.size
+        self._make_room(sender)
+        return whole
+
+    def _forget(self, sender: _Sender, kind: str) -> None:
+        if (gone := sender.messages.pop(kind, None)) is not None:
+            sender.size -= gone.size
+            self._waiting -= gone.size
+
+    def _make_room(self, sender: _Sender) -> None:
+        """A sender over its bounds loses its oldest message; over those of all, the one with the most bytes does. So a flood harms its sender."""
+        while sender.size > MAX_MESSAGE_BYTES or len(sender.messages) > MAX_OPEN:
+            self._forget(sender, next(iter(sender.messages)))
+        while self._waiting > MAX_WAITING_BYTES:
+            most = max(self._senders.values(), key=lambda each: each.size)
+            self._forget(most, next(kind for kind, message in most.messages.items() if message.size))
+        while len(self._senders) > MAX_SENDERS:
+            oldest = self._senders.pop(next(iter(self._senders)))
+            self._waiting -= oldest.size
+
+
+def _check(part: MessagePart) -> None:
+    """WireError for numbers, an id or data that no sender of ours writes."""
+    most = -(-MAX_MESSAGE_BYTES // SMALLEST_PART_BYTES)
+    if not 1 < part.count <= most or not 0 <= part.index < part.count or not 0 < len(part.id) <= MAX_ID:
+        raise WireError(f"part {part.index} of {part.count}, its id has {len(part.id)} characters", "bad_part")
+    if len(part.data) < (1 if part.index == part.count - 1 else SMALLEST_PART_BYTES):
+        raise WireError(f"part {part.index} of {part.count} holds {len(part.data)} B", "bad_part")
+
+
+class _SpecBytes(Struct, frozen=True):
+    spec: msgspec.Raw = msgspec.Raw()
+
+
+class _BuiltinsBytes(Struct, frozen=True):
+    """Parts of a message without a type of their own, undecoded."""
+
+    jobs: tuple[_SpecBytes, ...] = ()
+    arguments: msgspec.Raw = msgspec.Raw()
+    body: msgspec.Raw = msgspec.Raw()
+
+
+_builtins_decoder = msgspec.msgpack.Decoder(_BuiltinsBytes)
+
+
+def _builtins_bytes(payload: bytes) -> int:
+    """Bytes of job files, arguments and bodies in a message, before any of them is decoded. WireError if it is malformed."""
+    try:
+        found = _builtins_decoder.decode(payload)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise WireError(f"control message: {error}") from None
+    return len(found.arguments) + len(found.body) + sum(len(job.spec) for job in found.jobs)

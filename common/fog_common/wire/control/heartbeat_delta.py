@@ -1,0 +1,61 @@
+"""Heartbeats as their difference from the last full one, the keyframe (ADR 72). Pure.
+
+A delta is the heartbeat's encoding, compressed with the keyframe as the dictionary. So it needs no knowledge of the fields, and a lost delta
+does not affect the next one. zlib's checksums detect a wrong keyframe.
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import Final
+
+from fog_common.errors import WireError
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import Heartbeat, HeartbeatDelta
+
+MAX_KEYFRAME_BYTES: Final = 32 * 1024
+"""zlib's window. Longer heartbeats are always sent in full."""
+_MEMORY_LEVEL: Final = 4
+"""zlib's default takes longer to clear its tables than to compress a heartbeat."""
+
+
+class DeltaWriter:
+    """Chooses between a delta and a new keyframe, which it sends once the growth of the deltas has cost as much as one."""
+
+    def __init__(self) -> None:
+        self._keyframe = b""
+        self._shortest_bytes = self._growth_bytes = 0
+
+    def reset(self) -> None:
+        """The receiver may lack the keyframe."""
+        self._keyframe = b""
+
+    def shortened(self, heartbeat: Heartbeat, max_bytes: int = 0) -> Heartbeat | HeartbeatDelta:
+        """Return the message to send. max_bytes: the longest that the broker passes on in one part; 0 = any."""
+        encoded = messages.encode(heartbeat)
+        if len(encoded) > min(MAX_KEYFRAME_BYTES, max_bytes or MAX_KEYFRAME_BYTES):
+            self.reset()
+            return heartbeat
+        if self._keyframe:
+            compressor = zlib.compressobj(memLevel=_MEMORY_LEVEL, zdict=self._keyframe)
+            data = compressor.compress(encoded) + compressor.flush()
+            self._shortest_bytes = min(self._shortest_bytes, len(data))
+            self._growth_bytes += len(data) - self._shortest_bytes
+            if self._growth_bytes < len(encoded) and 2 * len(self._keyframe) > len(encoded):
+                return HeartbeatDelta(data, heartbeat.site)
+        self._keyframe, self._shortest_bytes, self._growth_bytes = encoded, len(encoded), 0
+        return heartbeat
+
+
+def expanded(delta: HeartbeatDelta, keyframe: bytes) -> Heartbeat | None:
+    """Return the heartbeat, or None if the delta does not belong to this keyframe. WireError if it holds anything else."""
+    decompressor = zlib.decompressobj(zdict=keyframe)
+    try:
+        encoded = decompressor.decompress(delta.data, MAX_KEYFRAME_BYTES + 1)
+    except zlib.error:
+        return None
+    if not decompressor.eof:
+        raise WireError("a heartbeat's delta is cut off or too long")
+    if not isinstance(heartbeat := messages.decode(encoded), Heartbeat):
+        raise WireError("a heartbeat's delta holds another message")
+    return heartbeat

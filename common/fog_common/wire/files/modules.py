@@ -1,0 +1,78 @@
+"""A user's own module that travels to the nodes as a file, with its signature (ADR 31)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import Meta, Struct
+
+from fog_common.errors import ConfigError
+from fog_common.ids import Id
+from fog_common.wire.serving.deployment import StoredFile
+from fog_common.wire.types import Whole
+
+MAX_MODULE_BYTES: Final = 1_000_000
+PUBLIC_KEY: Final = r"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI[A-Za-z0-9+/]{43}"
+"""Pattern of an Ed25519 key as OpenSSH writes it, without a comment."""
+FACTORY: Final = r"[A-Za-z_][A-Za-z0-9_]{0,63}"
+
+
+class ShippedModule(Struct, frozen=True, kw_only=True):
+    """The value of `model.module` in a job that was submitted, and in the card of its result."""
+
+    name: Id
+    version: Whole = 0
+    """Given by the registry, and so not signed."""
+    factory: Annotated[str, Meta(pattern=rf"^{FACTORY}\Z")]
+    """The class or function in the file that makes the model."""
+    file: StoredFile
+    key: Annotated[str, Meta(pattern=rf"^({PUBLIC_KEY})?\Z")] = ""
+    """'': unsigned."""
+    signature: Annotated[str, Meta(pattern=r"^([0-9a-f]{128})?\Z")] = ""
+    """Ed25519 of `statement`."""
+
+    def __post_init__(self) -> None:
+        if self.file.size_bytes > MAX_MODULE_BYTES:
+            raise ValueError(f"a module has at most {MAX_MODULE_BYTES} B")
+        if bool(self.key) != bool(self.signature):
+            raise ValueError("a key and a signature come together")
+
+    @property
+    def statement(self) -> bytes:
+        """The bytes that are signed. Their first line keeps a signature for another purpose from counting here."""
+        return f"foglearn module v1\n{self.file.digest}\n{self.name}\n{self.factory}\n".encode()
+
+    @property
+    def code(self) -> tuple[str, str]:
+        """(digest, factory): equal for modules that make the same model."""
+        return self.file.digest, self.factory
+
+    @property
+    def reference(self) -> str:
+        return f"{self.name}:{self.version}"
+
+    @property
+    def title(self) -> str:
+        """'gait:2 (Net, 3b1f09c2a7de)'"""
+        return f"{self.reference} ({self.factory}, {self.file.digest[:12]})"
+
+
+def pinned_module(model: Mapping[str, Any]) -> ShippedModule | None:
+    """The module of a `model:` section; None if it has none, or only a name. ConfigError if it is malformed."""
+    value = model.get("module", "")
+    if isinstance(value, str):
+        return None
+    try:
+        return msgspec.convert(value, ShippedModule)
+    except msgspec.ValidationError as error:
+        raise ConfigError(f"model.module must be NAME, NAME:N or NAME:TAG of a module in the registry: {error}") from None
+
+
+def pinned_modules(spec: Mapping[str, Any]) -> dict[str, ShippedModule]:
+    """The shipped modules of a submitted job, by the group of its section `models`; '' for that of `model`. ConfigError as of pinned_module."""
+    groups = spec.get("models")
+    holders = {**(groups if isinstance(groups, dict) else {}), "": spec}
+    sections = {name: holder.get("model") for name, holder in holders.items() if isinstance(holder, Mapping)}
+    return {name: module for name, model in sections.items() if isinstance(model, dict) and (module := pinned_module(model)) is not None}

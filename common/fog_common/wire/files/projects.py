@@ -1,0 +1,121 @@
+"""The project folder of a Learner or a Strategy as it travels to the nodes: one archive, with a signature (ADR 31)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import Meta, Struct
+
+from fog_common.errors import ConfigError
+from fog_common.wire.files.modules import PUBLIC_KEY
+from fog_common.wire.serving.deployment import StoredFile
+
+MAX_PROJECT_BYTES: Final = 20_000_000
+MAX_PROJECT_FILES: Final = 2000
+MAX_NAME_BYTES: Final = 250
+"""Of a file's path inside the project."""
+MAX_ARCHIVE_BYTES: Final = MAX_PROJECT_BYTES + MAX_PROJECT_FILES * (2 * MAX_NAME_BYTES + 100)
+"""A zip file has two headers for each file, both with its name."""
+STRATEGY_BARRED: Final = "the job's strategy may not run on this node"
+"""Begins the refusal of a node that does not trust or does not have the code, so that the coordinator can ask another."""
+
+
+class ShippedProject(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The value of `learner.shipped` in a job that was submitted, and in the card of its result; also of `strategy.shipped`."""
+
+    file: StoredFile
+    """The archive."""
+    entry: Annotated[str, Meta(pattern=r"^(import|flower|strategy) [\w.:]+\Z")]
+    """The entry point, as `entry_point` gives it."""
+    key: Annotated[str, Meta(pattern=rf"^({PUBLIC_KEY})?\Z")] = ""
+    """'': unsigned."""
+    signature: Annotated[str, Meta(pattern=r"^([0-9a-f]{128})?\Z")] = ""
+    """Ed25519 of `statement`."""
+
+    def __post_init__(self) -> None:
+        if self.file.size_bytes > MAX_ARCHIVE_BYTES:
+            raise ValueError(f"the archive of a project has at most {MAX_ARCHIVE_BYTES} B")
+        if bool(self.key) != bool(self.signature):
+            raise ValueError("a key and a signature come together")
+
+    @property
+    def statement(self) -> bytes:
+        """The bytes that are signed. Their first line keeps a signature for another purpose from counting here."""
+        return f"foglearn project v1\n{self.file.digest}\n{self.entry}\n".encode()
+
+    @property
+    def digest(self) -> str:
+        """The digest that a node can list. It covers the entry point too, which could otherwise name any installed function."""
+        from blake3 import blake3
+
+        return str(blake3(self.statement).hexdigest())
+
+    @property
+    def title(self) -> str:
+        """'train:Mine (3b1f09c2a7de)'"""
+        return f"{self.entry.partition(' ')[2]} ({self.digest[:12]})"
+
+
+class LearnerFiles(Struct, frozen=True):
+    """The keys of a submitted `learner` or `strategy` section that name stored files."""
+
+    shipped: ShippedProject | None = None
+    weight_files: dict[str, StoredFile] = {}
+    """By `NAME:N`."""
+    roles: tuple[str, ...] = ()
+    """Only nodes with one of these roles need the files; (): all nodes."""
+
+    @property
+    def files(self) -> tuple[StoredFile, ...]:
+        return (*([self.shipped.file] if self.shipped else []), *self.weight_files.values())
+
+    def needed_by(self, roles: Collection[str]) -> bool:
+        return not self.roles or any(role in self.roles for role in roles)
+
+
+def entry_point(section: Mapping[str, Any], name: str = "learner") -> str:
+    """Return what the job's section of that name runs, such as 'import train:Mine', 'flower app.client:app' or 'strategy mine:FedAdagrad'."""
+    if name == "strategy":
+        return f"strategy {section.get('import')}"
+    return " ".join(f"{key} {section[key]}" for key in ("import", "flower") if section.get(key))
+
+
+def learner_files(section: Mapping[str, Any], name: str = "learner") -> LearnerFiles:
+    """Read the stored files of the job's section of that name.
+
+    Raises:
+        ConfigError: They are malformed, or the section runs another entry point than its project was shipped with.
+    """
+    try:
+        found = msgspec.convert(section, LearnerFiles)
+    except msgspec.ValidationError as error:
+        raise ConfigError(f"{name}: {error}; submit the job file again") from None
+    if found.shipped is not None and found.shipped.entry != entry_point(section, name):
+        raise ConfigError(f"{name}: project {found.shipped.title} was shipped with another entry point; submit the job file again")
+    return found
+
+
+def pinned_project(section: Mapping[str, Any]) -> ShippedProject | None:
+    """Return the project of a `learner` section; None if its code is installed on the nodes. Raises as `learner_files`."""
+    return learner_files(section).shipped
+
+
+def job_learner_files(spec: Mapping[str, Any]) -> LearnerFiles:
+    """Read the stored files of the Learner that a submitted job runs: its own, or that of the result which it exports. Raises as `learner_files`."""
+    if isinstance(own := spec.get("learner"), dict):
+        return learner_files(own)
+    card = model.get("card") if isinstance(model := spec.get("model"), dict) else None
+    section = card.get("learner") if isinstance(card, dict) else None
+    return learner_files({**section, "roles": ()}) if isinstance(section, dict) else LearnerFiles()
+
+
+def job_strategy_files(spec: Mapping[str, Any]) -> LearnerFiles:
+    """Read the stored files of the Strategy that a submitted job runs. Raises as `learner_files`."""
+    return learner_files(section, "strategy") if isinstance(section := spec.get("strategy"), dict) else LearnerFiles()
+
+
+def job_projects(spec: Mapping[str, Any]) -> dict[str, LearnerFiles]:
+    """Read the stored files of all the user's code that a submitted job runs, by section. Raises as `learner_files`."""
+    return {"learner": job_learner_files(spec), "strategy": job_strategy_files(spec)}

@@ -1,0 +1,91 @@
+"""Which rows of a job's table a node needs (ADR 23). Pure.
+
+Rows belong to named groups, and a node needs whole groups. It knows
+
+- its own tasks, the root, and the tasks that its own send to or hear from (`Role.talks_to`, `Role.clustered`);
+- the nodes that keep copies of its Saves, and those of which it keeps copies;
+- tasks that look for their Save after a move: any node may be asked.
+
+The whole table goes to the root's node, its buddy and a few witnesses, from which a coordinator without state takes the job over; to heads of
+heads, which check whose slots an aggregate names; to a node that looks for a Save; and to nodes that check the consent of others to move rows.
+A node of a serving job knows its own row only, and of a model that is cut those of its helpers or its entries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Final, Literal
+
+from fog_common.runtime.machine import Peer
+from fog_common.wire.control.messages import Placement
+from fog_learning.core.method import Method
+from fog_learning.job.sections import JobFile
+
+TaskGroup = tuple[Literal["all", "public", "node", "task", "role", "cluster"], str]
+"""Kind and name. A cluster has the name of its head, which is no part of it."""
+ALL: Final[TaskGroup] = ("all", "")
+PUBLIC: Final[TaskGroup] = ("public", "")
+"""Rows that every node of the job knows."""
+WHOLE: Final = frozenset({ALL})
+
+
+class Contacts:
+    """The groups of one table, and those that each of its nodes needs. Time and memory are linear in the table."""
+
+    def __init__(self, table: Placement, file: JobFile, method: Method, witnesses: int, pairs: Mapping[str, Collection[str]] = {}) -> None:
+        """witnesses: nodes beside the root's that get the whole table without needing it. pairs: of a serving job, task -> its partners."""
+        self._table, self._pairs = table, pairs if method.serves else None
+        self._shares = bool(file.privacy.share_samples)
+        self._clustered = {role.name for role in method.roles if role.clustered and not role.casts_to}
+        self._partners = {
+            role.name: {other.name for other in method.roles if other.name in role.talks_to or role.name in other.talks_to} for role in method.roles
+        }
+        self.members: dict[TaskGroup, list[int]] = {}
+        """Group -> indices of its rows in the table."""
+        needs: dict[str, set[TaskGroup]] = {}
+        for index, peer in enumerate(table.tasks):
+            for group in self.groups_of(peer):
+                self.members.setdefault(group, []).append(index)
+            needs.setdefault(peer.node, set()).update([ALL] if file.data.moves else self._needed_by(peer))
+            if buddy := table.buddies.get(peer.task):
+                needs[peer.node].add(("node", buddy))
+                needs.setdefault(buddy, {PUBLIC}).add(ALL if self._gathers(peer) else ("node", peer.node))
+        for node in self._witnesses()[: 0 if method.serves else witnesses]:
+            needs[node].add(ALL)
+        self.needs = {node: WHOLE if ALL in groups else frozenset(groups) for node, groups in needs.items() if node}
+        """Node -> its groups. Nodes of one cluster or crew have equal sets, and so share a table."""
+
+    def groups_of(self, peer: Peer) -> Iterator[TaskGroup]:
+        """The groups to which a row belongs."""
+        yield from (ALL, ("node", peer.node), ("task", peer.task), ("role", peer.role))
+        if peer.role in self._clustered:
+            yield "cluster", peer.parent or self._table.root
+        if self._gathers(peer) or peer.task in self._table.fetch:
+            yield PUBLIC
+
+    def _needed_by(self, peer: Peer) -> set[TaskGroup]:
+        if self._pairs is not None:
+            return {PUBLIC, *(("task", task) for task in (peer.task, *self._pairs.get(peer.task, ())))}
+        if self._gathers(peer) or peer.layer > 1 or peer.task in self._table.fetch:
+            return {ALL}
+        partners = self._partners[peer.role]
+        groups: set[TaskGroup] = {PUBLIC}
+        if peer.role in self._clustered:
+            partners, head = partners - self._clustered, peer.parent or self._table.root
+            groups |= {("task", head), ("cluster", head)}
+            if peer.slot < 0:
+                groups.add(("cluster", peer.task))
+        elif peer.role not in partners:
+            groups.add(("task", peer.task))
+        groups.update(("role", role) for role in partners)
+        return groups
+
+    def _gathers(self, peer: Peer) -> bool:
+        """Whether a task has to do with all nodes: the root, and any task without data if rows may come to it (fog_agent.shared.policy)."""
+        return peer.task == self._table.root or (self._shares and peer.slot < 0)
+
+    def _witnesses(self) -> list[str]:
+        """Nodes beside the root's in the table's order, those with a live task first."""
+        tasks = self._table.tasks
+        home = next((peer.node for peer in tasks if peer.task == self._table.root), "")
+        return list(dict.fromkeys(peer.node for peer in sorted(tasks, key=lambda peer: not peer.live) if peer.node not in ("", home)))

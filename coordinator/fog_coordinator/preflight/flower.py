@@ -1,0 +1,66 @@
+"""The strategy of a Flower app. Only the nodes can read it, so it joins the job's spec after their preflight (ADR 80). Pure."""
+
+from __future__ import annotations
+
+from msgspec import UNSET
+
+from fog_common.errors import ConfigError
+from fog_common.wire.data.inputs import FlowerStrategy
+from fog_common.wire.text import listed
+from fog_coordinator.placement.eligible import worker_of
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_table import Entry
+from fog_coordinator.state.nodes.node_table import Registry
+from fog_learning.core.flower_app import with_flower_strategy
+from fog_learning.job.flower import call_text, checked_arguments, strategy_text
+from fog_learning.job.sections import job_spec
+
+
+def take_flower_strategy(entry: Entry, registry: Registry) -> str | None:
+    """Add the strategy that the nodes report to a job that is about to begin, and have its workers replaced.
+
+    Returns:
+        A line for the job's log; None if the job stays as it is.
+
+    Raises:
+        ConfigError: The nodes disagree, or report a strategy that cannot run.
+    """
+    job, file = entry.job, entry.file
+    if file.learner is UNSET or not file.learner.flower or (strategy := _agreed(job, registry)) is None:
+        return None
+    try:
+        amended = with_flower_strategy(file, strategy)
+    except ConfigError:  # the nodes have found the same, and warned
+        return None
+    if amended is None:
+        return None
+    entry.replace_spec(job_spec(amended))
+    workers = {name: worker_of(job, registry.get(name)) for name in sorted(job.participants())}
+    job.stale = {name: worker.incarnation for name, worker in workers.items() if worker is not None}
+    return f"the workers start again with the ServerApp's strategy, {strategy_text(amended)}"
+
+
+def strategy_note(entry: Entry) -> str:
+    """Return the end of the line with which a job begins."""
+    return f", with the strategy {strategy_text(entry.file)}" if entry.file.learner and entry.file.learner.flower else ""
+
+
+def _agreed(job: Job, registry: Registry) -> FlowerStrategy | None:
+    """Nodes that do not run the app, and older ones, report none."""
+    groups: list[tuple[FlowerStrategy, list[str]]] = []
+    for name in sorted(job.participants()):
+        worker = worker_of(job, registry.get(name))
+        if worker is None or worker.examples is None or (strategy := worker.examples.flower) is UNSET:
+            continue
+        try:
+            checked_arguments(strategy)
+        except ConfigError as error:
+            raise ConfigError(f"{name}: {error}") from None
+        if (nodes := next((nodes for other, nodes in groups if other == strategy), None)) is None:
+            groups.append((strategy, [name]))
+        else:
+            nodes.append(name)
+    if len(groups) > 1:
+        each = "; ".join(f"{call_text(strategy.name, strategy.arguments)} on {listed(nodes, 4)}" for strategy, nodes in groups[:4])
+        raise ConfigError(f"the ServerApp builds different strategies on the nodes: {each}; let it depend on the run config alone")
+    return groups[0][0] if groups else None

@@ -1,0 +1,51 @@
+"""Whether a job leaves the frozen base of its module out of messages and checkpoints. Pure.
+
+The coordinator decides once, when the job begins, and records the base's digest in `Inputs.frozen`. A job without that digest sends whole models.
+"""
+
+from __future__ import annotations
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from fog_common.wire.control.messages import WorkerState
+from fog_common.wire.text import listed
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.timeouts import READY
+
+SAME_BASE = "write the initial weights with `fogctl models init` and name that file in model.weights"
+
+
+def agree_on_base(job: Job, registry: Registry) -> str:
+    """Mark a job that is about to begin, if all its ready workers have the same frozen base. Returns a line for the job's log, or ''."""
+    nodes: dict[str, list[str]] = {}
+    for name in sorted(job.participants()):
+        worker = node.workers.get(job.id) if (node := registry.get(name)) is not None else None
+        if worker is not None and worker.phase == READY:
+            nodes.setdefault(worker.frozen or "", []).append(name)
+    if job.inputs is None or not any(nodes):
+        return ""
+    if "" in nodes:
+        return (
+            f"whole models are sent, because no frozen base is known on {listed(nodes[''], 4)}; upgrade foglearn there, and if model.weights "
+            "is a file of `fogctl models init`, write it again"
+        )
+    if len(nodes) > 1:
+        bases = "; ".join(f"{digest} on {listed(names, 4)}" for digest, names in list(nodes.items())[:4])
+        return f"whole models are sent, because the nodes' frozen bases differ ({bases}); to send only what is trained, {SAME_BASE}"
+    (digest,) = nodes
+    job.inputs = replace(job.inputs, frozen=digest)
+    return f"the frozen base {digest} is the same on all nodes: only the trained weights are sent"
+
+
+def other_base(job: Job, worker: WorkerState) -> str:
+    """Return why a worker that joined late lacks the job's frozen base, or '' if it has it."""
+    if job.inputs is None or job.inputs.frozen is UNSET or worker.frozen == job.inputs.frozen:
+        return ""
+    if job.spec["method"].get("layers"):  # such a job leaves nothing out, and has the digest only for its result
+        return ""
+    return (
+        f"its frozen base is {worker.frozen or 'unknown'}, but the job began with {job.inputs.frozen}; give it the same foglearn, module and "
+        f"files and restart its agent. If it is another kind of processor, {SAME_BASE}, then submit again"
+    )

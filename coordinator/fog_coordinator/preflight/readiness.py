@@ -1,0 +1,107 @@
+"""Preflight of a placed job: nodes that have not answered yet, problems of those that have, and the decision to begin. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Literal
+
+from msgspec import Struct
+
+from fog_coordinator.placement.eligible import absent, worker_of
+from fog_coordinator.preflight.consistency import misfit, unequal
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.node_lists import mistakes
+from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.timeouts import READY, REFUSED, Rules
+from fog_learning.job.sections import JobFile
+from fog_learning.protocols.rounds.closing import needed
+
+Lack = Literal[
+    "absent",  # the node is not there: see eligible.absent
+    "unheard",  # no heartbeat of the node came yet
+    "start",  # the worker is not started yet
+    "anew",  # the worker has an earlier cut and starts anew
+    "refused",  # the worker cannot take part as it is: see its problems
+    "worker",  # the worker is not ready, or does not fit the job: see its phase and problems
+]
+
+
+class Pending(Struct, frozen=True):
+    """A node for whose answer a job waits."""
+
+    node: str
+    lack: Lack
+    since: float
+
+    @property
+    def online(self) -> bool:
+        """Whether the node will answer by itself."""
+        return self.lack != "absent"
+
+
+def lacking(job: Job, node: Node) -> Lack | None:
+    """Why the job's worker on a node that is not offline cannot begin; None: it can."""
+    worker = worker_of(job, node)
+    if node.held:
+        return "unheard"
+    if worker is None:
+        return "start"
+    if job.is_stale(node.node, worker.incarnation):
+        return "anew"
+    if worker.phase == REFUSED:
+        return "refused"
+    return None if worker.phase == READY and not misfit(job, worker) else "worker"
+
+
+def preflight(job: Job, registry: Registry) -> tuple[list[Pending], list[str]]:
+    """(nodes whose worker has not answered yet, problems of workers as lines for a person)."""
+    pending: list[Pending] = []
+    refusals: list[tuple[str, str]] = []
+    for name in sorted(job.participants()):
+        node = registry.get(name)
+        gone = absent(node)
+        if node is None or (gone is not None and gone.kind != "unheard"):
+            pending.append(Pending(name, "absent", node.since if node is not None and not node.online else job.since))
+            continue
+        lack = lacking(job, node)
+        if lack == "refused":
+            refusals += [(name, text) for text in node.workers[job.id].problems or ("refused without a reason",)]
+        elif lack is not None:
+            pending.append(Pending(name, lack, node.since if lack == "unheard" else job.since))
+    problems = mistakes(refusals)
+    if not pending and not problems and (clash := unequal(job, registry)):
+        problems.append(clash)
+    return pending, problems
+
+
+def deserted(job: Job, registry: Registry) -> str:
+    """Why a running job cannot go on: the agents of all nodes with data have given its workers up. '' while one of them has not."""
+    reasons: list[tuple[str, str]] = []
+    for seat in job.seats:
+        if seat.movable:
+            continue
+        node = registry.get(seat.node)
+        worker = worker_of(job, node)
+        if node is None or not node.online or worker is None or not worker.given_up:
+            return ""
+        reasons += [(node.node, text) for text in worker.problems]
+    return "; ".join(mistakes(reasons))
+
+
+def missing(now: float, job: Job, file: JobFile, pending: Iterable[Pending], rules: Rules) -> tuple[str, ...] | None:
+    """Nodes without which the job begins: with a quorum below 1, nodes that only own data, if they are absent or have not become ready for
+    long. None: the job waits."""
+    absent = list(pending)
+    names = {item.node for item in absent}
+    if not names:
+        return ()
+    needs_all = (
+        file.stragglers.quorum >= 1.0
+        or any(item.online and now - item.since < rules.prepare_s for item in absent)
+        or any(seat.movable and seat.node in names for seat in job.seats)
+    )
+    passed = sum(name not in names for name in job.roster)
+    if needs_all or not names <= {*job.roster} or passed < needed(file.stragglers.quorum, len(job.roster)):
+        return None
+    return tuple(sorted(names))

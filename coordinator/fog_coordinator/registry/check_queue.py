@@ -1,0 +1,81 @@
+"""The queue of the coordinator's child process, which exports and checks models: one at a time, and in the journal until it is done. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import inf
+from typing import Final, Literal
+
+import msgspec
+from msgspec import Struct
+
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.serving.deployment import Export
+from fog_coordinator.state.effects import CheckModel, EffectQueue, Row, Tables
+
+RETRY_S: Final = 5.0
+"""Time for which a failure of this machine is the answer; then a new wish starts a new attempt."""
+MOST_FAILURES: Final = 100
+
+
+class CheckOutcome(Struct, frozen=True):
+    check: CheckModel
+    verdict: Literal["sound", "broken", "unknown"]
+    """unknown: this machine could not do it, for lack of a package, of disk or of time."""
+    export: Export | None = None
+    """None also for the sound result of a user's own module."""
+    card: ModelCard | None = None
+    """Of a pushed result."""
+    why: str = ""
+
+
+class CheckQueue:
+    def __init__(self, tables: Tables, out: EffectQueue) -> None:
+        self._out = out
+        self._checks = {int(key[0]): msgspec.json.decode(body, type=CheckModel) for key, body in tables.get("checks", [])}
+        self._failures: dict[tuple[str, int, str], tuple[str, float]] = {}
+        """CheckModel.subject -> (reason, time until which it holds). Not in the journal: another installation may succeed."""
+        self._started = False
+
+    def __iter__(self) -> Iterator[CheckModel]:
+        return iter(self._checks.values())
+
+    @property
+    def running(self) -> CheckModel | None:
+        return next(iter(self), None)
+
+    def has(self, check: CheckModel) -> bool:
+        return any((other.subject, other.claimed) == (check.subject, check.claimed) for other in self)
+
+    def failure(self, check: CheckModel) -> str:
+        """Why the same check has just failed; '' if it has not."""
+        return self._failures.get(check.subject, ("", 0.0))[0]
+
+    def add(self, check: CheckModel) -> None:
+        """A check that waits already is not added again."""
+        if self.has(check):
+            return
+        number = max(self._checks, default=0) + 1
+        self._checks[number] = check
+        self._out.write(Row("checks", (number,), msgspec.json.encode(check)))
+
+    def finish(self, now: float, outcome: CheckOutcome) -> None:
+        """The running check has ended."""
+        number = next(iter(self._checks))
+        check = self._checks.pop(number)
+        self._started = False
+        self._out.write(Row("checks", (number,), None))
+        self._failures.pop(check.subject, None)
+        if outcome.verdict != "sound" and check.claimed is None:
+            self._failures[check.subject] = (outcome.why, now + RETRY_S if outcome.verdict == "unknown" and check.number else inf)
+            if len(self._failures) > MOST_FAILURES:
+                del self._failures[next(iter(self._failures))]
+
+    def start(self) -> None:
+        """Run the first check, unless it runs. Call it between events, because an effect ends the journal's transaction."""
+        if self._checks and not self._started:
+            self._started = True
+            self._out.emit(next(iter(self)))
+
+    def on_timer(self, now: float) -> None:
+        self._failures = {subject: failure for subject, failure in self._failures.items() if now < failure[1]}

@@ -1,0 +1,190 @@
+"""How versions and exports enter the registry, and when old versions leave it. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
+
+from fog_common.ids import COORDINATOR
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.api.models import ModelVersion, Provenance, files_of
+from fog_common.wire.api.requests import PushModel, RemoveModel
+from fog_common.wire.serving.deployment import Export, StoredFile
+from fog_common.wire.text import printable
+from fog_coordinator.files.holdings import Holdings
+from fog_coordinator.fleet.fleet_state import FleetState
+from fog_coordinator.registry.check_queue import CheckOutcome
+from fog_coordinator.registry.lineage import inherited_account
+from fog_coordinator.registry.model_card import card
+from fog_coordinator.registry.registry import check_of, needs_torch
+from fog_coordinator.registry.results import ResultFiles
+from fog_coordinator.registry.uses import model_uses
+from fog_coordinator.security.audit import Audit
+from fog_coordinator.security.operators import Operators
+from fog_coordinator.state.jobs.job_table import Entry
+from fog_learning.core.source_contributions import without_parts
+from fog_learning.job.pretrained import pretrained_of
+from fog_learning.job.registered import registered_model
+
+ADOPTION_S: Final = 300.0
+"""Time after a start in which the versions from before it stay: nodes may still bring a job that the journal lacks, and that serves one."""
+DATA_KEYS: Final = (
+    "name",
+    "label",
+    "features",
+    "ignore",
+    "id",
+    "min_rows",
+    "local",
+    "train_limit",
+    "test_limit",
+    "views",
+    "missing",
+    "kinds",
+    "format",
+    "windows",
+    "image",
+)
+"""See ModelVersion.data_keys."""
+
+
+class Registrar:
+    def __init__(self, fleet_state: FleetState, files: Holdings, audit: Audit, operators: Operators, complete: bool) -> None:
+        """complete: all jobs of the journal could be read; otherwise any version may be in use."""
+        self._fleet_state, self._models, self._files, self._audit, self._operators = fleet_state, fleet_state.models, files, audit, operators
+        self._complete = complete
+        self._spared = {version.ref for version in self._models}
+        self._spared_until: float | None = None
+        files.claims.append(self._digests)
+        for job in fleet_state.book.jobs:  # those of older releases have no account
+            job.inherited = job.inherited or inherited_account(job.spec, self._models)
+
+    def add(self, now: float, version: ModelVersion) -> ModelVersion:
+        """Give a version its number, and remove those that it pushes out."""
+        served = [number for job in self._fleet_state.book.jobs for name, number in job.model_versions() if name == version.name]
+        version = self._models.add(replace(version, created_at=now), after=max(served, default=0))
+        if self._complete:
+            self._prune(now, version)
+        return version
+
+    def on_result(self, now: float, entry: Entry, files: ResultFiles) -> None:
+        """The files are stored. No effect is emitted, so that the rows share one transaction with the end of the job."""
+        job = entry.job
+        if files.model is not None:
+            version = self.add(now, replace(_version_of(entry, files.model), provenance=self._base_provenance(entry)))
+            job.registered_as = version.number
+            self._fleet_state.log(now, job, f"its model is {version.ref} in the registry")
+        job.own = files.own
+        if job.own_digests:
+            self._fleet_state.log(now, job, f"its result has the personalised models of {len(job.own_digests)} of {len(job.own)} nodes")
+        for export in files.exports:
+            job.digest = ""  # the list of exports is not a model
+            if job.pinned is not None and (exported := self._models.get(*job.pinned)) is not None:
+                self._take_export(exported, export, entry)
+
+    def on_checked(self, now: float, outcome: CheckOutcome) -> None:
+        """The child process has ended."""
+        check = outcome.check
+        if check != self._models.checks.running:
+            return  # a core before this one has asked for it
+        if outcome.export is not None and not all(map(self._files.has, files_of(outcome.export))):
+            outcome = CheckOutcome(check, "unknown", why="one of its files is missing or damaged on the disk of the coordinator; try again")
+        self._models.checks.finish(now, outcome)
+        if not check.number:
+            self._on_pushed(now, outcome)
+        elif (version := self._models.get(check.name, check.number)) is not None:
+            self._models.set_export(version, check.precision, outcome.export or outcome.why, check.card)
+            self._fleet_state.admit_soon(now)
+            for entry in self._fleet_state.book.placed:
+                if entry.job.serves:
+                    self._fleet_state.touch(now, entry.job)
+
+    def on_timer(self, now: float) -> None:
+        self._models.checks.on_timer(now)
+        self._spared_until = self._spared_until or now + ADOPTION_S
+        if now >= self._spared_until:
+            self._spared.clear()
+
+    def _base_provenance(self, entry: Entry) -> Provenance | UnsetType:
+        if (section := pretrained_of(entry.file.model)) is None:
+            return UNSET
+        return next((version.provenance for version in self._models if version.source == section.pinned.file), UNSET)
+
+    def _take_export(self, version: ModelVersion, export: Export, entry: Entry) -> None:
+        user = entry.job.user
+        if export.precision == "float32" and not needs_torch(version) and export.exit_table is None:
+            self._models.export(version, "float32")  # the coordinator can write this one, so it takes no node's word for it
+        elif not self._operators.may_change(user, version.user):
+            self._models.set_export(version, export.precision, f"operator {user!r} may export its own versions only")
+        else:
+            self._models.checks.add(replace(check_of(version, export), card=_exporting_card(version, entry)))
+
+    def _on_pushed(self, now: float, outcome: CheckOutcome) -> None:
+        check = outcome.check
+        if outcome.verdict == "sound":
+            version = ModelVersion(
+                name=check.name,
+                source=check.source,
+                format="onnx" if outcome.card is None else "safetensors",
+                user=check.user,
+                card=outcome.card,
+                exports={} if outcome.export is None else {outcome.export.precision: outcome.export},
+            )
+            self.add(now, version)
+        elif (row := self._audit.refused(now, check.user, PushModel.verb, check.name, outcome.why)) is not None:
+            self._fleet_state.out.write(row)
+
+    def _prune(self, now: float, newest: ModelVersion) -> None:
+        """Each operator's versions count apart, or one could delete those of another by pushing."""
+        keep, used = self._fleet_state.rules.keep, model_uses(self._fleet_state.book, self._fleet_state.registry, self._models)
+        own = [version for version in self._models.versions(newest.name) if version.user == newest.user]
+        for version in own[:-keep]:
+            if not (version.tags or version.ref in used or version.ref in self._spared):
+                self._models.remove(version.name, version.number)
+                if (row := self._audit.changed(now, COORDINATOR, "", RemoveModel.verb, f"{version.ref} keep={keep}")) is not None:
+                    self._fleet_state.out.write(row)
+
+    def _digests(self) -> Iterator[str]:
+        """Of the files that must stay. A record that cannot be read may name any file."""
+        if self._models.unreadable:
+            yield from self._files.store.names()
+        yield from (file.digest for version in self._models for file in version.files)
+        for job in (entry.job for entry in self._fleet_state.book.live):  # the version's export may have been replaced since
+            served = (file for held in job.serving.held for file in files_of(held.export)) if job.serving is not None else ()
+            yield from (file.digest for file in (*job.files, *served))
+        yield from (digest for job in self._fleet_state.book.jobs for digest in job.own_digests)
+        for check in self._models.checks:
+            yield from (file.digest for file in (check.source, *(files_of(check.claimed) if check.claimed else ())))
+
+
+def _exporting_card(version: ModelVersion, entry: Entry) -> ModelCard | None:
+    """The version's card, with the Learner that this job has run."""
+    wanted = registered_model(entry.file)
+    if version.card is None or wanted is None or wanted.card is None:
+        return version.card
+    return replace(version.card, learner=wanted.card.learner)
+
+
+def _version_of(entry: Entry, source: StoredFile) -> ModelVersion:
+    job, retrain = entry.job, entry.file.retrain
+    numbers, reads_data = without_parts(job.numbers), entry.method.reads_data and entry.file.learner is UNSET
+    reads_data &= not retrain or retrain.old_rows > 0
+    headline = {figure.name: numbers[figure.name] for figure in entry.method.headline_of(entry.file) if figure.name in numbers}
+    return ModelVersion(
+        name=job.name,
+        source=source,
+        user=job.user,
+        job=job.id,
+        method=job.method,
+        data=entry.file.data.name if reads_data else "",
+        data_keys={key: value for key, value in job.spec.get("data", {}).items() if key in DATA_KEYS and reads_data},
+        seed=entry.file.seed,
+        rounds=entry.history.newest,
+        metrics=headline | numbers,
+        card=card(entry),
+        parent=retrain.model if retrain else UNSET,
+        reason=printable(retrain.reason, 500) if retrain else UNSET,
+    )

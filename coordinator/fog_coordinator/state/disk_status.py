@@ -1,0 +1,26 @@
+"""What the coordinator's disk allows at present. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from fog_common.errors import Refused
+from fog_common.wire.api.requests import OpenInference, Ping, Question
+
+
+@dataclass(frozen=True, slots=True)
+class Storage:
+    """Set by the shell."""
+
+    problem: str = ""
+    """What cannot be stored, where, and what to do; '' if all is well."""
+    writable: bool = True
+    """False: the journal takes nothing, so the core decides nothing (fog_coordinator.routing.read_only)."""
+    readable: bool = True
+    """False: the core has not got the journal's rows, and knows no job."""
+
+    def check(self, kind: type[Question[Any]]) -> None:
+        """Refused if such a question cannot be answered now. Admitting a user to inference changes a job's table."""
+        if not self.writable and kind is not Ping and (kind.needs != "read" or kind is OpenInference or not self.readable):
+            raise Refused(f"{kind.verb} was not done: {self.problem}")

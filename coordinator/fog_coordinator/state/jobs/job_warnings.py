@@ -1,0 +1,37 @@
+"""What a job's nodes warn of, although the job goes on (ADR 77). Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from fog_common.wire.text import gist, printable
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.node_lists import mistakes
+
+MAX_LENGTH: Final = 1000
+MAX_PER_NODE: Final = 8
+"""So that one node cannot crowd out the warnings of the others."""
+MAX_SIMILAR: Final = 4
+"""Of texts that differ only in numbers and paths. Further nodes are listed under the first."""
+MAX_TEXTS: Final = 64
+
+
+def record_warnings(job: Job, node: str, texts: Iterable[str]) -> list[str]:
+    """Keep a node's warnings with the job, and return those that the node had not reported before."""
+    new = []
+    for text in (printable(each, MAX_LENGTH) for each in texts):
+        reported = [each for each, nodes in job.warnings.items() if node in nodes]
+        if not text or text in reported or len(reported) >= MAX_PER_NODE:
+            continue
+        similar = [each for each in job.warnings if gist(each) == gist(text)]
+        kept = similar[0] if text not in similar and len(similar) >= MAX_SIMILAR else text
+        if kept not in reported and (similar or len(job.warnings) < MAX_TEXTS):
+            job.warnings.setdefault(kept, []).append(node)
+            new.append(text)
+    return new
+
+
+def warning_lines(job: Job) -> tuple[str, ...]:
+    """Return 'NODES: TEXT' for each warning."""
+    return tuple(mistakes((node, text) for text, nodes in job.warnings.items() for node in sorted(nodes)))

@@ -1,0 +1,78 @@
+"""What a job has spent of its nodes' privacy. The nodes keep the ledgers and enforce the limits; the coordinator only shows figures. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
+
+from fog_common.privacy.budget import DELTA
+from fog_common.privacy.composition import combined, guarantee, max_rdp
+from fog_common.wire.control.messages import WorkerState
+from fog_common.wire.security.privacy import JobPrivacy, Lineage, LineageAccount, RdpCurve
+from fog_common.wire.types import FEW
+from fog_coordinator.state.jobs.job_table import Entry
+from fog_coordinator.state.timeouts import READY
+
+MAX_NEW_NOISE: Final = 16
+"""New kinds of noise in one report. Each takes up to some hundredths of a second to bound."""
+
+
+def job_privacy(entry: Entry, closed: int = 0) -> JobPrivacy | UnsetType:
+    """Return UNSET for a job without either defence. closed: rounds that are not in its history yet."""
+    job = entry.job
+    if not (job.spec.get("privacy") or {}).keys() & {"secure_aggregation", "dp"}:
+        return UNSET
+    file, secure = entry.file, bool(entry.file.privacy.secure)
+    if not (dp := file.privacy.dp):
+        return JobPrivacy(secure, simulated=bool(job.simulated)) if secure else UNSET
+    spent, in_every_round = min(dp.epsilon, job.epsilon_spent or 0.0), file.participation is None and file.rounds is None
+    if max(closed, entry.history.newest) >= job.rounds and (in_every_round or not spent):  # the result may overtake the last reports
+        spent = dp.epsilon
+    privacy = JobPrivacy(secure, dp.unit, dp.epsilon, spent, dp.delta, file.data.name if file.data.local else "", bool(job.simulated))
+    return with_lineage(privacy, job_account(entry, privacy)) if job.inherited else privacy
+
+
+def note_noise(entry: Entry, worker: WorkerState) -> None:
+    """Raise the job's Rényi curve to cover a worker's noise. A task begins only on a worker that was reported ready, so none is missed."""
+    job = entry.job
+    if job.rdp is UNSET or worker.phase != READY or not (dp := entry.file.privacy.dp):
+        return
+    new = set(worker.dp_noise or ()) - entry.noise
+    if worker.dp_noise is UNSET or len(new) > MAX_NEW_NOISE or len(entry.noise) > FEW:
+        job.rdp = UNSET
+        return
+    for sigma, rate in new:
+        if (curve := max_rdp(sigma, rate, dp.epsilon, dp.delta)) is None:
+            job.rdp = UNSET
+            return
+        job.rdp = tuple(map(max, job.rdp, curve))
+    entry.noise |= new
+
+
+def own_account(privacy: JobPrivacy | UnsetType, rdp: RdpCurve | UnsetType = UNSET) -> LineageAccount:
+    """Return the account of one job. It counts with its whole limit, because the nodes' last reports may be missing."""
+    if not (privacy and privacy.unit):
+        return LineageAccount()
+    if rdp and any(rdp):
+        return LineageAccount(jobs=1, units=(privacy.unit,), rdp=rdp)
+    return LineageAccount(jobs=1, units=(privacy.unit,), other_epsilon=privacy.epsilon or 0.0, other_delta=privacy.delta or 0.0)
+
+
+def job_account(entry: Entry, privacy: JobPrivacy | UnsetType) -> LineageAccount:
+    """Return the account of a job and its ancestors. An adopted job may have had workers of which this coordinator has not heard."""
+    job = entry.job
+    return combined(job.inherited or LineageAccount(), own_account(privacy, UNSET if job.adopted else job.rdp))
+
+
+def with_lineage(privacy: JobPrivacy, account: LineageAccount) -> JobPrivacy:
+    """Add the lineage's guarantee to that of a job with differential privacy. account: including the job."""
+    if not privacy.unit:
+        return privacy
+    epsilon, delta = privacy.epsilon, privacy.delta
+    if len(account.units) > 1:
+        epsilon = delta = None
+    elif account.jobs > 1:
+        epsilon, delta = guarantee(account, privacy.delta or DELTA)
+    return replace(privacy, lineage=Lineage(epsilon=epsilon, delta=delta, jobs=account.jobs, unprotected=account.unprotected, public=account.public))

@@ -1,0 +1,129 @@
+"""Facts of a job from heartbeats: places of its Saves, numbers that are none, ends of workers. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from math import isfinite
+from typing import Final
+
+from msgspec.structs import replace
+
+from fog_common.runtime.machine import RoundRecord
+from fog_common.wire.control.messages import WorkerState
+from fog_common.wire.types import FEW
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_table import Entry
+from fog_coordinator.state.nodes.node import Node
+from fog_learning.core.source_contributions import without_parts
+
+MOST_PER_S: Final = 1e11
+"""Bytes, seconds or whatever else one worker counts, in a second: more than any machine does."""
+
+
+MOST_PROBLEMS: Final = 20
+"""Numbers that are none, of which a job tells: a root may make up ever new names."""
+
+
+def note_saves(entry: Entry, node: str, old: WorkerState | None, new: WorkerState) -> None:
+    """Replace the labels of the job's Saves on a node. old: the worker's last report; None if it is unknown.
+
+    Only of tasks that the node runs or ran, whose copy it keeps by the table, or of which it is known to hold Saves: no other could be asked for
+    one, and a label that anybody made up would draw a task to a Save that is none.
+    """
+    job, after = entry.job, _labels(new)
+    lost = (_labels(old).keys() if old is not None else job.saved_on.get(node, set())) - after.keys()
+    for task in sorted(lost):
+        job.saves.get(task, {}).pop(node, None)
+    for task, labels in after.items():
+        places = job.saves.get(task, {})
+        if not labels:
+            places.pop(node, None)
+        elif places.get(node) != labels and _may_hold(entry, node, task):
+            job.saves.setdefault(task, {})[node] = labels
+            job.saved_on.setdefault(node, set()).add(task)
+
+
+def _may_hold(entry: Entry, node: str, task: str) -> bool:
+    job, seat = entry.job, entry.seats.get(task)
+    if seat is None:
+        return False
+    return node in (seat.node, seat.fetch, seat.last[0], job.buddies.get(task)) or node in job.saves.get(task, {})
+
+
+def possible(now: float, entry: Entry, node: str, worker: WorkerState, counters: Mapping[str, float]) -> bool:
+    """Whether a worker's sums can have grown so far since they were taken last. One that jumps to where no later value counts is a lie.
+
+    counters: of the worker, see state.counts.flat.
+    """
+    last, at = entry.tally.last(node, str(worker.incarnation))
+    most = MOST_PER_S * (now - (at or entry.job.submitted_at) + 1.0)
+    meter = entry.job.meters.get(f"{node}/{worker.incarnation}")
+    sent, ideal = (meter.sent.with_control, meter.ideal) if meter is not None else (0, 0)
+    grown = [value - last.get(name, 0.0) for name, value in counters.items() if value > most]
+    return max(worker.sent.with_control - sent, worker.ideal_bytes - ideal, *grown) <= most
+
+
+def _labels(worker: WorkerState) -> dict[str, tuple[int, ...]]:
+    labels = {state.task: state.labels for state in worker.tasks}
+    for replica in worker.replicas:
+        labels[replica.task] = tuple(sorted({*labels.get(replica.task, ()), *replica.labels}))[-FEW:]
+    return labels
+
+
+def finite_rounds(job: Job, records: Iterable[RoundRecord]) -> tuple[tuple[RoundRecord, ...], list[str]]:
+    """(the records without numbers that are NaN or infinite, lines for the log). The first such number of each name becomes a problem of the job."""
+    kept, lines = [], []
+    for record in records:
+        numbers = {name: value for name, value in record.numbers.items() if isfinite(value)}
+        for name in sorted(without_parts(record.numbers).keys() - numbers.keys()):  # the worth of sources follows from the others
+            problem = f"{name} is not a number: the model gives NaN or infinity, or its values are too large; lower train.lr, or check the model"
+            if len(job.problems) < MOST_PROBLEMS and problem not in job.problems:
+                job.problems.append(problem)
+                lines.append(f"round {record.round}: {problem}")
+        kept.append(record if len(numbers) == len(record.numbers) else replace(record, numbers=numbers))
+    return tuple(kept), lines
+
+
+class Ending:
+    """Jobs with a result whose workers have not ended yet, and whose last figures still count.
+
+    Such a job is shown as running for a moment, so that its bytes are complete and its nodes free when it is shown as finished.
+    """
+
+    def __init__(self, at_most_s: Callable[[int], float]) -> None:
+        """at_most_s: number of workers -> longest wait for them."""
+        self._at_most_s = at_most_s
+        self._jobs: dict[str, tuple[float, set[str]]] = {}
+
+    def __contains__(self, job: object) -> bool:
+        return job in self._jobs
+
+    def add(self, now: float, job: str, nodes: set[str]) -> None:
+        if nodes:
+            self._jobs[job] = (now + self._at_most_s(len(nodes)), nodes)
+
+    def heard(self, node: Node) -> list[str]:
+        """Ending jobs with a worker on this node; a job whose worker is gone does not wait for the node any more."""
+        ending = [job for job, (_, nodes) in self._jobs.items() if node.node in nodes]
+        for job in ending:
+            if job not in node.workers:
+                self.gone(job, node.node)
+        return [job for job in ending if job in node.workers]
+
+    def gone(self, job: str, node: str) -> None:
+        _, nodes = self._jobs[job]
+        nodes.discard(node)
+        if not nodes:
+            del self._jobs[job]
+
+    def overdue(self, now: float) -> None:
+        self._jobs = {job: (until, nodes) for job, (until, nodes) in self._jobs.items() if now < until}
+
+    def nodes(self, job: str) -> tuple[str, ...]:
+        return tuple(sorted(self._jobs[job][1])) if job in self._jobs else ()
+
+    def until(self, job: str) -> float | None:
+        return self._jobs[job][0] if job in self._jobs else None
+
+    def next_timer(self) -> float | None:
+        return min((until for until, _ in self._jobs.values()), default=None)

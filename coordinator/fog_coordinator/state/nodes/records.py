@@ -1,0 +1,103 @@
+"""The operators' records of nodes. Pure.
+
+The configuration gives the first ones (`nodes:`); what `fogctl node set` says later is in the journal and wins. A fleet whose configuration
+has no `nodes:` is open: a node without a record is what its agent announces, and may do everything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Mapping
+
+import msgspec
+
+from fog_common.wire.api.trust import NodeLabels, NodeRecord
+from fog_common.wire.serving.devices import DeviceTable
+from fog_coordinator.state.effects import Row
+from fog_coordinator.state.nodes.node import REVOKED
+
+_encoder = msgspec.msgpack.Encoder()
+_decoder = msgspec.msgpack.Decoder(NodeRecord)
+
+
+def decode_record(body: bytes) -> NodeRecord:
+    return _decoder.decode(body)
+
+
+def decode_labels(body: bytes) -> dict[str, str]:
+    labels: dict[str, str] = msgspec.msgpack.decode(body, type=NodeLabels)
+    return labels
+
+
+class Records:
+    def __init__(
+        self,
+        given: Mapping[str, NodeRecord] | None = None,
+        rows: Mapping[str, bytes] = {},
+        revoked: Container[str] = (),
+        labels: Mapping[str, bytes] = {},
+    ) -> None:
+        """given: of the configuration; None: it has no `nodes:`. rows, labels: node -> body in the journal."""
+        self.open = given is None
+        self.revoked = revoked
+        self._given = set(given or ())
+        self._records = {**(given or {}), **{name: decode_record(body) for name, body in rows.items()}}
+        self._journalled = set(rows)
+        self._labels = {name: decode_labels(body) for name, body in labels.items()}
+        self._devices: DeviceTable | None = None
+
+    def __contains__(self, node: object) -> bool:
+        return node in self._records
+
+    def items(self) -> Iterable[tuple[str, NodeRecord]]:
+        return self._records.items()
+
+    def get(self, node: str) -> NodeRecord | None:
+        return self._records.get(node)
+
+    def is_only_given(self, node: str) -> bool:
+        """Whether the record is that of the configuration, which knows of no revocation."""
+        return node in self._given and node not in self._journalled
+
+    def askers(self) -> list[str]:
+        """Devices, and nodes with the right `infer`."""
+        return [name for name, record in self._records.items() if record.device or "infer" in record.allowed]
+
+    @property
+    def devices(self) -> DeviceTable:
+        """The same object until a record changes."""
+        if self._devices is None:
+            self._devices = DeviceTable.of({name: record.site for name, record in self._records.items() if "infer" in record.allowed})
+        return self._devices
+
+    def is_unadmitted(self, node: str) -> bool:
+        """Whether the node needs a record, and no operator has either admitted or revoked it."""
+        return not (self.open or node in self._records or node in self.revoked)
+
+    def lack(self, node: str) -> str:
+        """Why a node may run nothing, seen or not; '' if it has the record of a node, or needs none."""
+        if node in self.revoked:
+            return REVOKED
+        if node in self._records and self._records[node].device:
+            return "it is registered as a device, which runs no agent; give the node a name of its own"
+        return "no operator has admitted it (`fogctl node set`)" if self.is_unadmitted(node) else ""
+
+    def put(self, node: str, record: NodeRecord) -> Row:
+        self._records[node], self._devices = record, None
+        self._journalled.add(node)
+        return Row("records", (node,), _encoder.encode(record))
+
+    def labels(self, node: str) -> dict[str, str]:
+        """They are no part of the record, so a label neither admits a node nor changes its rights."""
+        return self._labels.get(node, {})
+
+    def put_labels(self, node: str, labels: dict[str, str]) -> Row:
+        self._labels[node] = labels
+        return Row("labels", (node,), _encoder.encode(labels) if labels else None)
+
+    def remove(self, node: str) -> list[Row]:
+        """The record of a node in the configuration stays: without the journal's row, rights that were taken away would come back."""
+        rows = [Row("labels", (node,), None)] if self._labels.pop(node, None) else []
+        if node in self._given or self._records.pop(node, None) is None:
+            return rows
+        self._devices = None
+        return [*rows, Row("records", (node,), None)]

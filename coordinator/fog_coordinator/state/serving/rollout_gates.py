@@ -1,0 +1,109 @@
+"""The gates that a new version must pass on its canaries. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import msgspec
+
+from fog_common.wire.api.rollouts import GateResult, LabelGate, RolloutPolicy
+from fog_common.wire.serving.deployment import ShadowCounts
+from fog_common.wire.serving.monitoring import MOST_COMPARED, LabelCounts
+from fog_common.wire.types import LARGEST
+
+MOST_PER_S: Final = 100_000
+"""Requests that one worker can compute twice in a second."""
+JITTER_S: Final = 0.001
+"""Difference of two p95 that a few interrupted requests can cause."""
+SECOND_LOOK: Final = 5
+"""Such a difference decides against a version only after so many times `min_requests`."""
+_ROUNDING: Final = 1e-12
+
+
+def is_possible(counts: ShadowCounts, age_s: float) -> bool:
+    """Whether a worker can have counted this in a rollout of this age."""
+    return (
+        max(counts.agreed, counts.active_errors, counts.standby_errors) <= counts.requests <= MOST_PER_S * (age_s + 1.0)
+        and max(counts.active_p95_s, counts.standby_p95_s) <= age_s + 1.0
+    )
+
+
+def pooled(canaries: Sequence[ShadowCounts]) -> ShadowCounts:
+    """The sums of the canaries' counts. Percentiles do not add up: each p95 is the mean of theirs, weighted by requests."""
+    requests = sum(each.requests for each in canaries)
+    return ShadowCounts(
+        requests=min(LARGEST, requests),
+        agreed=min(LARGEST, sum(each.agreed for each in canaries)),
+        active_errors=min(LARGEST, sum(each.active_errors for each in canaries)),
+        standby_errors=min(LARGEST, sum(each.standby_errors for each in canaries)),
+        active_p95_s=sum(each.active_p95_s * each.requests for each in canaries) / max(1, requests),
+        standby_p95_s=sum(each.standby_p95_s * each.requests for each in canaries) / max(1, requests),
+        skipped=min(LARGEST, sum(each.skipped for each in canaries)),
+    )
+
+
+def gate_results(policy: RolloutPolicy, counts: ShadowCounts) -> tuple[GateResult, ...]:
+    """Each gate with its figures; () before the first request."""
+    total, old_s, new_s = counts.requests, counts.active_p95_s, counts.standby_p95_s
+    if not total:
+        return ()
+    agreement, old_errors, new_errors = counts.agreed / total, counts.active_errors / total, counts.standby_errors / total
+    return (
+        GateResult("requests", total >= policy.min_requests, str(total), f"at least {policy.min_requests}"),
+        GateResult("agreement", agreement >= policy.min_agreement - _ROUNDING, _percent(agreement), f"at least {_percent(policy.min_agreement)}"),
+        GateResult(
+            "p95",
+            new_s <= policy.max_slowdown * old_s + _ROUNDING,
+            f"{new_s * 1000:.3f} ms",
+            f"at most {policy.max_slowdown:g} x {old_s * 1000:.3f} ms",
+        ),
+        GateResult(
+            "errors",
+            new_errors <= old_errors + policy.max_more_errors + _ROUNDING,
+            _percent(new_errors),
+            f"at most {_percent(old_errors)} + {_percent(policy.max_more_errors)}",
+        ),
+    )
+
+
+def failed_gates(policy: RolloutPolicy, counts: ShadowCounts) -> list[GateResult] | None:
+    """The gates that decide against the version; []: it has passed; None: more requests are needed."""
+    if counts.requests < policy.min_requests:
+        return None
+    failed = [each for each in gate_results(policy, counts) if not each.passed]
+    jitter = [each.gate for each in failed] == ["p95"] and counts.standby_p95_s - counts.active_p95_s < JITTER_S
+    return None if jitter and counts.requests < SECOND_LOOK * policy.min_requests else failed
+
+
+def sign_test(wins: int, losses: int) -> float:
+    """Return the probability of at least so many wins if each is the toss of a coin (the exact, one-sided McNemar test)."""
+    tosses = wins + losses
+    whole = math.lgamma(tosses + 1) - tosses * math.log(2)
+    return min(1.0, sum(math.exp(whole - math.lgamma(heads + 1) - math.lgamma(tosses - heads + 1)) for heads in range(wins, tosses + 1)))
+
+
+def pooled_labels(canaries: Iterable[LabelCounts]) -> LabelCounts:
+    """The sums of those counts that are possible."""
+    possible = (each for each in canaries if each.both + each.only_old + each.only_new <= each.rows <= MOST_COMPARED - each.pending)
+    return LabelCounts(*map(sum, zip(*map(msgspec.structs.astuple, possible), strict=True)))
+
+
+def label_results(gate: LabelGate, counts: LabelCounts) -> tuple[GateResult, ...]:
+    p = sign_test(counts.only_new, counts.only_old)
+    return (
+        GateResult("labels", counts.rows >= gate.min_labels, str(counts.rows), f"at least {gate.min_labels}"),
+        GateResult(
+            "sign test", p <= gate.significance, f"{counts.only_new} better, {counts.only_old} worse: p = {p:.2g}", f"at most {gate.significance:g}"
+        ),
+    )
+
+
+def accuracies(counts: LabelCounts) -> str:
+    old, new = ((counts.both + only) / max(1, counts.rows) for only in (counts.only_old, counts.only_new))
+    return f"accuracy {new:.3f} against {old:.3f} on {counts.rows} held-out labels"
+
+
+def _percent(ratio: float) -> str:
+    return f"{ratio * 100:.4g}%"

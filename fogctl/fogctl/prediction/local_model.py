@@ -1,0 +1,89 @@
+"""A pushed file or a Learner's result on this machine, checked and run as a node would serve it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import closing
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from fog_common.errors import ConfigError, JobFailed, OpError
+from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.serving.deployment import MAX_BATCH, Release, Signature
+from fog_learning.serving.inference.checks import request_problem
+from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferRequest, InferTensor
+
+if TYPE_CHECKING:
+    from fog_learning.serving.export.files import ExportFiles
+
+
+class _Route(NamedTuple):
+    model: str
+
+
+class LocalModel:
+    """Answers as an InferenceClient does, from a session in this process."""
+
+    def __init__(self, name: str, files: ExportFiles) -> None:
+        from fog_learning.serving.inference.session import ModelSession
+        from fog_learning.serving.onnx_backend import CpuGraph, runtime_session
+
+        self.route, self.signature, self.notes = _Route(name), files.export.signature, files.export.notes or ()
+        if self.signature.text:
+            raise ConfigError(f"{name} is the export of a text model; give the job's .safetensors file")
+        self._session = ModelSession(CpuGraph(runtime_session(files.whole)), Release(1, files.export), MAX_BATCH)
+
+    def signature_of(self, version: int) -> Signature:
+        return self.signature
+
+    def infer(self, inputs: Sequence[InferTensor], id: str = "", deadline_s: float = 0.0, version: int = 0) -> tuple[str, InferAnswer]:
+        """Raises ConfigError for inputs that the model does not take, and JobFailed if it fails on them."""
+        from fog_learning.serving.inference.computing import computed
+
+        if problem := request_problem(InferRequest(tuple(inputs)), self.signature):
+            raise ConfigError(problem)
+        outputs = computed(self._session, [tuple(inputs)], self._session.begin(1))[0]
+        if isinstance(outputs, InferRefusal):
+            raise (JobFailed if outputs.reason == "failed" else ConfigError)(outputs.why)
+        return "", InferAnswer(outputs, 1)
+
+
+def onnx_model(file: Path) -> LocalModel:
+    """Raises ConfigError if the file cannot be read or served."""
+    _need_onnx()
+    from fog_learning.serving.export.source import export_source
+    from foglearn.registry import model_source
+
+    source = model_source(file)
+    try:
+        return LocalModel(str(file), export_source(source if isinstance(source, bytes) else source.read_bytes()))
+    except OSError as error:
+        raise ConfigError(f"{file} cannot be read: {error.strerror}") from None
+
+
+def learner_model(result: Path, card: ModelCard, project: Path | None, allow_models: Sequence[str]) -> LocalModel:
+    """Export the result with the Learner's code, which runs in a process of its own. Raises ConfigError, or Refused if it may not run."""
+    _need_onnx()
+    from fog_learning.core.arrays import Arrays
+    from fog_learning.core.model_card import check_base
+    from fog_learning.job.registered import card_learner
+    from fog_learning.serving.export.learner import exported_files, written_by
+    from fog_learning.training.process.parent import LearnerProcess
+
+    section = card_learner(card)
+    assert section is not None
+    if project is not None and not project.is_dir():
+        raise ConfigError(f"--project: {project} is not a folder; give the one that holds the code of {section.reference}")
+    with closing(LearnerProcess(section, project=project and project.resolve(), allow_models=allow_models, seed=card.seed or 0)) as process:
+        try:
+            check_base(str(result), card, process.call_function("fog_learning.training.learner:describe", {})[1]["base"])
+            return LocalModel(str(result), exported_files(partial(written_by, process, Arrays.decode(result.read_bytes()))))
+        except OpError as error:
+            raise ConfigError(f"{result}: {error}") from None
+
+
+def _need_onnx() -> None:
+    if not (find_spec("onnx") and find_spec("onnxruntime")):
+        raise ConfigError("running this model needs onnx and onnxruntime: pip install 'foglearn[export]'")

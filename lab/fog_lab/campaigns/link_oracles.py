@@ -1,0 +1,89 @@
+"""Test oracles for jobs behind bad links: by when a job must have ended, and which bytes crossed a link twice.
+
+Neither knows the transfer protocol. One computes from the link's schedule, and the other looks at the bytes themselves.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from fog_common.wire import topics
+from fog_lab.testbed.bad_link import BadLink, LinkSchedule
+from fog_sim.network import Packet
+
+SLACK: Final = 1.5
+"""A transfer may take so many times as long as its bytes need."""
+EXCHANGE_S: Final = 15.0
+"""Usable time for the offers, acknowledgements and checkpoints of one step of a job."""
+REJOIN_S: Final = 4.0
+"""Time after a handshake in which no progress is expected: the wait for the next attempt, and the coordinator's new table."""
+CUT_S: Final = 1.0
+MIN_CUT_BYTES: Final = 8 * 1024
+"""A broken connection may cost what the link carries in CUT_S, or this much if that is more."""
+OVERLAP: Final = 0.005
+"""Share of all bytes that may repeat in any case: after a change of the chunk size, the first new chunk overlaps the last old one."""
+MARK: Final = b"\x7b"
+MIN_RUN_BYTES: Final = 48
+"""Shorter runs of bytes may be equal by chance."""
+MIN_REPEAT_BYTES: Final = 4096
+"""Half of the smallest chunk. Less may repeat in a message: the header of a model, or the body of an offer."""
+
+
+def carried_by(schedule: LinkSchedule, start: float, up_bytes: float, down_bytes: float) -> float:
+    """Return the time by which a step that begins at `start` must have moved these bytes, one direction after the other.
+
+    Times are seconds since the first cycle began.
+    """
+    needed_s = EXCHANGE_S + SLACK * (up_bytes / schedule.link.up_bytes_s + down_bytes / schedule.link.down_bytes_s)
+    now = start
+    for off, on in schedule.outages():
+        if now + needed_s <= off:
+            break
+        needed_s -= max(0.0, off - now)
+        now = max(now, on + schedule.handshake_s + REJOIN_S)
+    return now + needed_s
+
+
+class RepeatCounter:
+    """Counts the bytes that one direction of a link has delivered more than once to the same address.
+
+    Messages are split wherever they contain MARK, so the same content gives the same runs however it is cut into chunks, and whatever it is
+    named. Runs at the ends of a chunk are missed, which makes the count a few per cent too low. Sealed frames never look alike.
+    """
+
+    def __init__(self, by_receiver: bool) -> None:
+        """by_receiver: the same bytes may go once to each node or group, as on an uplink."""
+        self.total_bytes = self.repeated_bytes = 0
+        self._by_receiver = by_receiver
+        self._seen: dict[str, set[int]] = {}
+
+    def record(self, packet: Packet) -> None:
+        payload = packet.event.payload
+        if len(payload) < MIN_REPEAT_BYTES or not (route := topics.parse(packet.event.topic)).kind.startswith(topics.BULK):
+            return
+        seen = self._seen.setdefault(route.target if self._by_receiver else "", set())
+        runs = [run for run in payload.split(MARK) if len(run) >= MIN_RUN_BYTES]
+        self.total_bytes += len(payload)
+        if (repeated := sum(len(run) for run in runs if hash(run) in seen)) >= MIN_REPEAT_BYTES:
+            self.repeated_bytes += repeated
+        seen.update(map(hash, runs))
+
+
+class RepeatOracle:
+    """Watches both directions of a node's link. A message that an outage has cut short was not delivered, so it may be sent again."""
+
+    def __init__(self, node: str, link: BadLink) -> None:
+        self._node, self._link = node, link
+        self.up, self.down = RepeatCounter(by_receiver=True), RepeatCounter(by_receiver=False)
+        link.up.on_carried, link.down.on_carried = self.up.record, self.down.record
+
+    def violations(self) -> list[str]:
+        found, rates, breaks = [], self._link.schedule.link, self._link.breaks
+        for verb, counter, bytes_per_s in (("sent", self.up, rates.up_bytes_s), ("received", self.down, rates.down_bytes_s)):
+            allowed = round(breaks * max(MIN_CUT_BYTES, CUT_S * bytes_per_s) + OVERLAP * counter.total_bytes)
+            if counter.repeated_bytes > allowed:
+                found.append(
+                    f"bytes twice: {self._node} {verb} {counter.total_bytes} B, of which {counter.repeated_bytes} B had crossed its link before; "
+                    f"{allowed} B are allowed after {breaks} broken connections"
+                )
+        return found

@@ -1,0 +1,69 @@
+"""The real plain ops, codecs included, on a tiny model whose training is a formula: the base of the books of compressed jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import numpy as np
+
+from fog_lab.testbed.standins.shares import SharesBackend
+from fog_lab.testbed.standins.shares_ops import examples
+from fog_learning.compression.vectors import VectorForm
+from fog_learning.core.array_backend import run_plain
+from fog_learning.core.arrays import Array, Arrays
+from fog_learning.core.backend import OpResult
+from fog_learning.core.registry import method_of
+from fog_learning.job.sections import JobFile
+
+SHAPES: Final = {"a.weight": (12, 10), "a.bias": (12,)}
+BUFFER: Final = "a.running_mean"
+TOLERANCE: Final = 1e-6
+"""Relative error of a book."""
+
+
+class VectorBook(SharesBackend):
+    """A slot's training goes a part of the way to an optimum of its own, with noise that depends on slot and round."""
+
+    untrained = frozenset({BUFFER})
+
+    def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
+        super().__init__(job, slots, roster_size)
+        self.method, self.dtype = method_of(job), np.dtype(job.train.dtype)
+        self.form = VectorForm(self.first_arrays(), self.untrained)
+        self.violations: list[str] = []
+        self.trainings: set[tuple[int, int]] = set()
+        """(slot, round) of every training that ran."""
+
+    def first_arrays(self) -> Arrays:
+        dice = np.random.default_rng(0)
+        return Arrays({name: dice.normal(0, 0.1, shape).astype(self.dtype) for name, shape in {**SHAPES, BUFFER: (2,)}.items()}, frozen=True)
+
+    def dtype_of(self, name: str) -> np.dtype[Any]:
+        return self.dtype
+
+    def count_rows(self, slot: int) -> int:
+        return examples(slot)
+
+    def optimum(self, slot: int) -> Array:
+        return np.random.default_rng([1, slot]).normal(0, 0.1, sum(map(np.prod, self.form.shapes)))
+
+    def trained(self, weights: Arrays, slot: int, number: int) -> Arrays:
+        vector = self.form.vector(weights)
+        step = 0.1 * (self.optimum(slot) - vector) + np.random.default_rng([2, slot, number]).normal(0, 0.01, len(vector))
+        return self.form.model((vector + step).astype(self.dtype), {BUFFER: (weights[BUFFER] + slot) / 2})
+
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+        if op == "train":
+            slot, number = int(numbers["slot"]), int(numbers["round"])
+            self.trainings.add((slot, number))
+            return {"weights": self.trained(inputs["weights"], slot, number)}, {"examples": float(examples(slot)), "loss": 1.0}
+        if op == "evaluate":
+            return super().run(op, task, {"weights": self.form.vector(inputs["weights"]).tolist()}, numbers)
+        return run_plain(self, self.method.op(op), task, inputs, numbers)
+
+    def encode(self, value: Any) -> bytes:
+        return bytes(value.encode())
+
+    def decode(self, content: Any) -> Arrays:
+        return Arrays.decode(content)

@@ -1,0 +1,178 @@
+"""Experiments that put a paper's figures beside ours: their table. Each experiment is one file with `run(settings) -> Outcome`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from fog_lab.papers.base import Experiment, ExperimentSettings, Outcome
+
+__all__ = ["EXPERIMENTS", "Experiment", "ExperimentSettings", "Outcome", "data_places", "experiment"]
+
+_FCDDT: Final = "decomposed deep training (FCDDT)"
+_FPL: Final = "flexible parallel learning (FPL)"
+_NAWARE: Final = "network-aware learning"
+
+EXPERIMENTS: Final[dict[str, Experiment]] = {
+    each.name: each
+    for each in (
+        Experiment("fcddt-table2", "MNIST accuracy: centralized, federated, decomposed", f"{_FCDDT}, Table 2", "fcddt.table2", (("mnist",),)),
+        Experiment(
+            "fcddt-table3",
+            "CIFAR-10 accuracy: centralized, federated, decomposed",
+            f"{_FCDDT}, Table 3",
+            "fcddt.table3",
+            (("cifar10", "cifar10-subset"),),
+        ),
+        Experiment("fcddt-fig7", "accuracy by batch size", f"{_FCDDT}, Fig. 7", "fcddt.fig7", (("cifar10", "cifar10-subset"),)),
+        Experiment("fcddt-fig8", "accuracy by straggler rate and batch size", f"{_FCDDT}, Fig. 8", "fcddt.fig8", (("cifar10", "cifar10-subset"),)),
+        Experiment("fcddt-table4", "learning alongside critical traffic: delay and bandwidth", f"{_FCDDT}, Table 4", "fcddt.table4", ()),
+        Experiment(
+            "fog-vs-fl",
+            "parameters sent and device energy: a star against a tree of D2D clusters",
+            "fog learning, section IV",
+            "fog.fog_vs_fl",
+            live=True,
+        ),
+        Experiment(
+            "fog-cache",
+            "accuracy gained per megabyte of shared examples, with unequal data",
+            "fog learning, sections III-B 3 and IV 7",
+            "fog.cache",
+            (("mnist",),),
+        ),
+        *(
+            Experiment(name, title, f"{_FPL}, {place}", module, (("emnist-byclass-subset",),))
+            for name, title, place, module in (
+                ("fpl-fig5", "validation loss by epoch: five sources that see the same characters", "Fig. 5", "fpl.fig5"),
+                ("fpl-fig6", "accuracy, parameters, training time and network overhead", "Fig. 6", "fpl.fig6"),
+                ("fpl-table1", "energy and carbon", "Table I", "fpl.table1"),
+                ("fpl-noisy", "a source turns to noise: its share of the junction", "section II", "fpl.noisy"),
+            )
+        ),
+        *(
+            Experiment(f"naware-{name}", title, f"{_NAWARE}, {place}", f"network_aware.{name}", (("mnist",),) if trains else ())
+            for name, title, place, trains in (
+                ("table2", "MNIST accuracy: centralised, federated, network-aware", "Table II", True),
+                ("table3", "costs and accuracy: no movement, perfect and estimated information", "Table III", True),
+                ("fig5", "costs and accuracy by the number of nodes", "Fig. 5", True),
+                ("fig6", "costs and accuracy by the aggregation period", "Fig. 6", True),
+                ("fig7", "costs and accuracy by connectivity", "Fig. 7", True),
+                ("fig8", "costs by topology, over LTE and WiFi", "Fig. 8", False),
+                ("theorems", "Theorems 2 to 6 compared with simulation", "section IV", False),
+                ("scale", "time and memory of planning, compared with other solvers", "section IV-A 2", False),
+            )
+        ),
+        *(
+            Experiment(f"fog-{name}", title, f"fog learning, section {place}", f"fog.{name}")
+            for name, title, place in (
+                ("trees", "automatic trees against brute force, and on planted groups", "III-B"),
+                ("mobility", "accuracy, time and energy by speed; faults among nodes that move", "IV 10"),
+                ("error", "the bound on the consensus error; automatic against fixed turns", "IV 3"),
+                ("contributions", "contributions against exact Shapley values, with graded label noise", "IV 8"),
+            )
+        ),
+        Experiment(
+            "local-steps", "time to an accuracy: automatic against fixed local steps", "Chen et al. 2021", "stragglers.local_steps", (("mnist",),)
+        ),
+        Experiment(
+            "fmtl-har", "error of a model per person: MOCHA, global, local", "Smith et al. 2017, Table 1", "personalised.fmtl_har", (("uci-har",),)
+        ),
+        Experiment(
+            "hostile-nodes", "accuracy with 4 hostile nodes of 20, by aggregation rule", "Yin et al. 2018; Blanchard et al. 2017", "attacks.hostile"
+        ),
+        Experiment(
+            "compression-auto",
+            "time to an accuracy on unequal links: a codec per node, or one for all",
+            "Chen et al. 2021",
+            "compression.auto",
+            (("mnist",),),
+        ),
+        Experiment(
+            "participation", "rounds and seconds to an accuracy, by the rule that chooses the nodes", "Chen et al. 2021", "stragglers.participation"
+        ),
+        Experiment(
+            "personal",
+            "accuracy of each node by steps of adaptation, including nodes that never trained",
+            "Fallah et al. 2020",
+            "personalised.adaptation",
+            (("mnist",),),
+        ),
+        Experiment(
+            "wireless-scheduling",
+            "loss, time, energy and reliability by a cell's scheduler",
+            "Chen et al. 2021",
+            "wireless.scheduling",
+            (("mnist",),),
+        ),
+        Experiment("marl-starts", "served fraction on unseen layouts: meta-learned, trained and random starts", "Hu et al. 2021", "marl.starts"),
+        Experiment(
+            "fedbuff", "time to an accuracy on unequal nodes: asynchronous and synchronous", "Nguyen et al. 2022", "stragglers.fedbuff", (("mnist",),)
+        ),
+        Experiment(
+            "fog-async",
+            "time to an accuracy with one slow site: asynchronous and synchronous",
+            "Nguyen et al. 2022",
+            "stragglers.fog_async",
+            (("mnist",),),
+        ),
+        Experiment(
+            "early-exit",
+            "accuracy and bytes with early exit",
+            "BranchyNet",
+            "inference.early_exit",
+            (("mnist",), ("emnist-byclass-subset",)),
+        ),
+        Experiment(
+            "compression",
+            "rounds and bytes to an accuracy, by codec",
+            "distributed learning over wireless; Sattler et al. 2020; Ozfatura et al. 2021",
+            "compression.codecs",
+            (("mnist",),),
+        ),
+        Experiment(
+            "aircomp", "updates that add up over the air: error, accuracy, channel uses", "Zhu et al. 2020", "wireless.aircomp", (("mnist",),)
+        ),
+        Experiment(
+            "wireless-factors", "seven factors of a cell, and the metrics that they affect", "Chen et al. 2021", "wireless.factors", (("mnist",),)
+        ),
+        Experiment(
+            "distill",
+            "accuracy and bytes per epoch: distillation against plain and compressed averaging",
+            "distributed learning over wireless; Jeong et al. 2018; Itahara et al. 2021",
+            "compression.distill",
+            (("mnist",),),
+        ),
+        Experiment("marl-uav", "requests that UAVs serve, by how they learn together", "Chen et al. 2021", "marl.uav", short="uav", animated=True),
+        Experiment("marl-agents", "2 to 6 UAVs: one agent for all, or one each", "Chen et al. 2021", "marl.agents"),
+        Experiment(
+            "leakage",
+            "images rebuilt from updates and from activations, with each defence",
+            "Geiping et al. 2020; He et al. 2019",
+            "attacks.leakage",
+            (("mnist",),),
+            pictures=True,
+        ),
+        Experiment("split-inference", "latency, energy and bytes by cut and link", "Neurosurgeon", "inference.split_inference", live=True),
+    )
+}
+
+
+def data_places(env: Mapping[str, str]) -> list[Path]:
+    """Places of all data sets that experiments read from files."""
+    from fog_learning.data import places
+
+    names = {"digits", *(name for each in EXPERIMENTS.values() for group in each.data for name in group)}
+    return [place for name in sorted(names) for place in places(name, {}, env)]
+
+
+def experiment(name: str) -> Experiment:
+    """By its name or its short name. ConfigError (exit 2) for an unknown name."""
+    from fog_common.config import suggest
+    from fog_common.errors import ConfigError
+
+    named = {each.short: each for each in EXPERIMENTS.values() if each.short} | EXPERIMENTS
+    if name not in named:
+        raise ConfigError(f"{name!r}: {suggest(name, list(EXPERIMENTS), 'experiment')}")
+    return named[name]

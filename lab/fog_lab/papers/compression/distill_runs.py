@@ -1,0 +1,88 @@
+"""One run of the experiment `distill`: a star on the stage, with the accuracy and the bytes of all devices after each round."""
+
+from __future__ import annotations
+
+from math import prod
+from typing import Any, Final
+
+from msgspec import Struct, field
+
+from fog_lab.papers.stage import Finished, Stage, star
+from fog_learning.core.evaluation_sums import OWN
+from fog_learning.core.source_contributions import by_slot
+from fog_learning.data.known import DATASETS
+from fog_sim.links import LAN
+
+PARTITIONS: Final[dict[str, dict[str, Any]]] = {
+    "IID": {"kind": "iid"},
+    "4 labels missing": {"kind": "labels", "labels_per_node": 6},
+    "two labels": {"kind": "labels", "labels_per_node": 2},
+}
+
+
+class Lesson(Struct, frozen=True):
+    """The course of a run. Bytes are those through the links of all trainers, up and down; a cast counts at each of them."""
+
+    accuracies: dict[int, float]
+    """Rated round -> mean over the nodes."""
+    by_slot: list[float]
+    """Of the last round; [] if all nodes have one model."""
+    payload: list[int]
+    """Bytes of tensors until each round has closed, and at the end of the job."""
+    wire: int
+    """All bytes at the end: with headers, topics and acknowledgements."""
+
+    @property
+    def accuracy(self) -> float:
+        return self.accuracies[max(self.accuracies)]
+
+
+class Classroom(Struct, frozen=True, kw_only=True):
+    """rows: of a node; a round is one pass over them. test_rows: of the common test set. every: rounds between two ratings."""
+
+    data: str = "mnist"
+    model: dict[str, Any] = field(default_factory=lambda: {"name": "mlp", "hidden": [128]})
+    other_model: dict[str, Any] = field(default_factory=lambda: {"name": "cnn", "channels": [4, 8], "hidden": 32})
+    other_slots: tuple[int, ...] = (0, 1, 2)
+    nodes: int = 10
+    rows: int = 500
+    public_rows: int = 5000
+    few_public_rows: int = 400
+    public_per_round: int = 500
+    batch: int = 50
+    lr: float = 0.1
+    rounds: int = 40
+    every: int = 8
+    test_rows: int = 2500
+
+    def public_bytes(self, rows: int) -> int:
+        """Bytes of so many public rows on all nodes, as stored: one for each value."""
+        return self.nodes * rows * prod(DATASETS[self.data].input_shape)
+
+    def spec(self, method: dict[str, Any], partition: str, seed: int, public_rows: int = 0, **sections: Any) -> dict[str, Any]:
+        """The job file."""
+        data = {"name": self.data, "partition": PARTITIONS[partition], "train_limit": self.nodes * self.rows, "test_limit": self.test_rows}
+        method = {**method, "local_steps": self.rows // self.batch}
+        if public_rows:
+            data["public"], turn = {"rows": public_rows}, min(public_rows, self.public_per_round)
+            method |= {"public_per_round": turn, "distill_steps": turn // self.batch}
+        train = {"rounds": self.rounds, "batch_size": self.batch, "lr": self.lr}
+        job = {"name": "lesson", "method": method, "model": self.model, "data": data, "train": train, "evaluation": {"every": self.every}}
+        return {**job, "seed": seed, **sections}
+
+    def lesson(self, keys: dict[str, Any], partition: str, seed: int) -> Lesson:
+        """Run all rounds. keys: arguments of `spec`."""
+        spec = self.spec(partition=partition, seed=seed, **keys)
+        stage = Stage(spec, star(spec, self.nodes), links=lambda task: (LAN, None), seed=seed)
+        payload: dict[int, int] = {}
+        stage.on_round = lambda number: payload.update({number: self._payload(stage.so_far())})
+        run = stage.run()
+        return Lesson(
+            {record.round: record.numbers["accuracy"] for record in run.history if "accuracy" in record.numbers},
+            list(by_slot(run.history[-1].numbers, OWN).values()),
+            [*(payload[number] for number in range(1, self.rounds + 1)), self._payload(run)],
+            sum(moved.total for name, moved in run.far.items() if name != stage.root),
+        )
+
+    def _payload(self, run: Finished) -> int:
+        return run.ideal_bytes + (self.nodes - 1) * run.ideal_cast_bytes

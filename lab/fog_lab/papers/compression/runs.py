@@ -1,0 +1,131 @@
+"""One run of the experiment `compression`: a star on the stage, with accuracy and bytes after each round."""
+
+from __future__ import annotations
+
+from typing import Any, Final, Literal
+
+from msgspec import Struct, field
+
+from fog_common.wire.planes import ByteUse
+from fog_lab.papers.stage import CLOUD, Finished, Stage, star
+from fog_learning.job.compression_scheme import Scheme
+from fog_sim.links import LAN, NodeModel
+
+SLOW_NODE: Final = NodeModel(op_overhead_s=0.5)
+"""The stage looks once a second whether a run may stop, so that shorter rounds would be computed in vain."""
+
+
+class CodecPair(Struct, frozen=True):
+    """up, down: as `str(Scheme)`; down '': as up."""
+
+    up: str
+    down: str = ""
+
+    def __str__(self) -> str:
+        return _title(self.up) + (f", {_title(self.down)} down" if self.down else "")
+
+    def section(self) -> dict[str, Any]:
+        """The job's section `compression`."""
+        return {"up": _said(self.up), "down": _said(self.down or self.up)}
+
+
+DENSE: Final = CodecPair("none")
+
+
+def _said(text: str) -> Any:
+    scheme = Scheme.parse(text)
+    return {scheme.codec: int(scheme.amount) if scheme.amount >= 1 else scheme.amount} if scheme.amount else scheme.codec
+
+
+def _title(text: str) -> str:
+    match Scheme.parse(text):
+        case Scheme("none"):
+            return "dense"
+        case Scheme("quantize", bits):
+            return f"{bits:g} bit{'s' * (bits > 1)}"
+        case Scheme(codec, fraction) if 0 < fraction < 1:
+            return f"{codec} 1/{1 / fraction:.0f}"
+    return text
+
+
+class LinkBytes(Struct, frozen=True):
+    """Bytes through the link of one trainer's node since the job began, as a mean over these nodes. A cast counts at each of them."""
+
+    up: float
+    """Tensors that the trainer has sent."""
+    down: float
+    """Tensors for the trainer, full models included."""
+    wire: float
+    """All bytes in both directions: with headers, topics, acknowledgements and copies of the root's Saves."""
+
+    @property
+    def payload(self) -> float:
+        return self.up + self.down
+
+
+class Course(Struct, frozen=True):
+    """The course of a run; entry i of a list is the state after round i + 1."""
+
+    accuracies: list[float | None]
+    link_bytes: list[LinkBytes]
+    parts: dict[ByteUse, int]
+    """Bytes that all nodes have published until the last of these rounds, by use."""
+
+    def rounds_to(self, accuracy: float) -> int | None:
+        """The first round that reaches the accuracy; None if there is none."""
+        return next((index + 1 for index, rated in enumerate(self.accuracies) if rated is not None and rated >= accuracy), None)
+
+
+class LeanStar(Struct, frozen=True, kw_only=True):
+    """Federated averaging. every: rounds between two ratings. divide: of the inputs, which are not shifted; None: they are standardised."""
+
+    data: str = "mnist"
+    model: dict[str, Any] = field(default_factory=lambda: {"name": "mlp", "hidden": [128]})
+    partition: Literal["iid", "shards"] = "iid"
+    nodes: int = 10
+    steps: int = 20
+    batch: int = 32
+    lr: float = 0.05
+    momentum: float = 0.9
+    rounds: int = 200
+    every: int = 1
+    divide: float | None = None
+
+    def spec(self, codecs: CodecPair, seed: int) -> dict[str, Any]:
+        """The job file."""
+        scale = "shared" if self.divide is None else {"shift": [0], "divide": [self.divide]}
+        return {
+            "name": "compression",
+            "method": {"name": "fedavg", "local_steps": self.steps},
+            "model": self.model,
+            "data": {"name": self.data, "partition": {"kind": self.partition}, "scale": scale},
+            "train": {"rounds": self.rounds, "batch_size": self.batch, "lr": self.lr, "momentum": self.momentum},
+            "evaluation": {"every": self.every},
+            "seed": seed,
+            **({} if codecs == DENSE else {"compression": codecs.section()}),
+        }
+
+    def course(self, codecs: CodecPair, target: float | None, seed: int) -> Course:
+        """Run all rounds, or those up to the first that reaches the accuracy `target`."""
+        spec = self.spec(codecs, seed)
+        tasks = star(spec, self.nodes)
+        stage = Stage(
+            spec,
+            tasks,
+            links=lambda task: (LAN, None),
+            model=lambda task: CLOUD if task.tier == "cloud" else SLOW_NODE,
+            seed=seed,
+            buddy=tasks[1].name,
+        )
+        seen: dict[int, tuple[LinkBytes, dict[ByteUse, int]]] = {}
+        stage.on_round = lambda number: seen.update({number: (self._link_bytes(run := stage.so_far(), stage.root), run.parts)})
+        run = stage.run(done=lambda history: target is not None and any(record.numbers.get("accuracy", 0.0) >= target for record in history))
+        accuracies = [record.numbers.get("accuracy") for record in run.history]
+        last = (target and Course(accuracies, [], {}).rounds_to(target)) or len(accuracies)
+        return Course(accuracies[:last], [seen[number][0] for number in range(1, last + 1)], seen[last][1])
+
+    def _link_bytes(self, run: Finished, root: str) -> LinkBytes:
+        up = run.ideal_bytes - run.ideal_root_bytes
+        down = run.ideal_root_bytes + (self.nodes - 1) * run.ideal_cast_bytes
+        wire = sum(moved.total for name, moved in run.far.items() if name != root)
+        return LinkBytes(up / self.nodes, down / self.nodes, wire / self.nodes)

@@ -1,0 +1,313 @@
+"""FCDDT, Table 4: delay of critical traffic beside learning traffic, for 4 to 18 fog nodes, and the region in which the methods' order holds."""
+
+from __future__ import annotations
+
+from functools import partial
+from math import ceil, lcm
+from statistics import fmean
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, held, mean_std
+from fog_lab.papers.fcddt.mixed_traffic import HYPERPERIOD_S, Learning, Method, Network, TrafficResult, simulate
+
+PAPER: Final[dict[int, dict[Method, tuple[float, float]]]] = {
+    4: {"FCDDT": (49, 18), "FL": (52, 21), "CC": (57, 22)},
+    7: {"FCDDT": (52, 19), "FL": (56, 23), "CC": (65, 24)},
+    10: {"FCDDT": (56, 21), "FL": (63, 25), "CC": (75, 26)},
+    12: {"FCDDT": (62, 22), "FL": (69, 25), "CC": (83, 27)},
+    15: {"FCDDT": (66, 24), "FL": (77, 28), "CC": (89, 29)},
+    18: {"FCDDT": (71, 25), "FL": (84, 29), "CC": (96, 31)},
+}
+"""FNs -> method -> (mean delay in us, bandwidth in %)."""
+PAPER_NONE: Final = (55.0, 20.0)
+METHODS: Final[tuple[Method, ...]] = ("none", "FCDDT", "FCDDT as the paper counts", "FL", "CC")
+COMPARED: Final[tuple[Method, ...]] = ("FCDDT", "FL", "CC")
+BATCHES: Final = (25, 50, 100, 150, 200, 300, 400, 600, 800)
+WIDTHS: Final = (16, 32, 64, 128, 256)
+SYNCS: Final = (1, 2, 5, 10)
+RARER: Final = (5, 10)
+"""Further values of sync_every that are simulated at every size."""
+BASE_LOAD: Final = Network(access_bits_s=1.12e6, trunk_bits_s=11.2e6)
+"""The default network with both rates divided by one factor, fitted so that critical traffic takes the paper's 20 %, as a mean over the sizes."""
+AT_BASE_LOAD: Final = {"whole tensors": Learning(), "scaled tensors": Learning(scale=0.027)}
+"""Learning traffic on BASE_LOAD. The scale is fitted so that CC takes the paper's mean bandwidth; FL, FCDDT and all delays are not fitted."""
+
+
+class PlacementCase(Struct, frozen=True):
+    """A column: a method and its learning traffic."""
+
+    name: str
+    method: Method
+    learning: Learning
+
+
+class MeanCost(Struct, frozen=True):
+    """Means over the seeds."""
+
+    delay_us: float
+    load: float
+    """Percent."""
+
+
+def cases(learning: Learning) -> list[PlacementCase]:
+    rarer = [replace(learning, sync_every=every) for every in RARER]
+    return [*(PlacementCase(method, method, learning) for method in METHODS), *(PlacementCase(synced(each), "FCDDT", each) for each in rarer)]
+
+
+def synced(learning: Learning) -> str:
+    return f"FCDDT, sync_every {learning.sync_every}"
+
+
+def run(settings: ExperimentSettings) -> Outcome:
+    seeds, learning, network = settings.repeat(full=3), Learning(), Network()
+    hyperperiods = 10 if settings.quick else 20  # at the base load collisions are frequent, so few suffice
+    outcome = Outcome(
+        setting={
+            "B": learning.batch,
+            "h": learning.hidden,
+            "dtype": "float32",
+            "samples per seed": f"{samples(settings, 18)} (18 FNs) to {samples(settings, 4)} (4 FNs)",
+            "sync_every": f"{learning.sync_every} (and {', '.join(map(str, RARER))} in separate columns)",
+            "access": "1 Gbit/s",
+            "trunk": "10 Gbit/s",
+            "at the paper's base load": _rates(BASE_LOAD),
+            "seeds": list(seeds),
+        },
+        assumptions=[
+            "Link rates, batch size, widths and topology are not given in the paper. Ours: each FN has a 1 Gbit/s full-duplex link to one switch, the "
+            "switch a 10 Gbit/s link to the cloud; store and forward, 10 us in the switch, frames of 1500 B (learning: 9000 B) + 38 B, queues first in first out, "
+            "no priorities.",
+            "Two-layer MLP on MNIST, cut after the hidden layer: B = 200, h = 64, float32, sync_every = 2 (`cut_gradient`). FCDDT sends B·h values "
+            "up and down in each step, and |w_local| up and down in each second one (sync_every 5 and 10: each fifth and tenth, "
+            "counted over all hyperperiods); FL |w| up and down; CC B·d up.",
+            "A learning step each 1000 ms: the cloud asks all FNs at once (1200 B), each answers, then the cloud sends to all at once.",
+            "Critical: each FN asks the cloud (1400 B, answer 5000 B) each 400 ms and both its neighbours in a ring (1400 B, answer 4000 B) each 200, 300 or "
+            "400 ms, drawn by the seed; phases are drawn by the seed, the same for all methods. Answers are sent at once.",
+            f"Means over {samples(settings, 18)} to {samples(settings, 4)} hyperperiods of {HYPERPERIOD_S:g} s with other phases (the paper: one hyperperiod), then over the seeds; std is over the "
+            "seeds.",
+            "Bandwidth: the paper does not say what its percentages refer to, and no single link rate gives both its delays and its percentages "
+            "(5000 B in about 50 us need about 1 Gbit/s, where this traffic is below 1 %). Ours is bytes carried over what all links could carry.",
+            f"At the paper's base load: the same network with {_rates(BASE_LOAD)}, fitted to {PAPER_NONE[1]:g} % without learning traffic as a mean over "
+            f"the sizes. Scaled tensors have {AT_BASE_LOAD['scaled tensors'].scale:g} times the size, fitted to the paper's mean bandwidth of CC. Means over "
+            f"{hyperperiods} hyperperiods, each from empty queues.",
+        ],
+        simulated=["Everything here is modelled, in virtual time; nothing is trained and no byte is sent."],
+    )
+    columns = {(nodes, case.name): case for nodes in PAPER for case in cases(learning)}
+    runs = {
+        (f"{nodes} FNs", name): partial(simulate, nodes, case.method, case.learning, network, samples=samples(settings, nodes))
+        for (nodes, name), case in columns.items()
+    }
+    results = settings.by_seed(runs, seeds, "1 Gbit/s")
+    means = {(nodes, name): _mean(nodes, case, results[f"{nodes} FNs", name], outcome) for (nodes, name), case in columns.items()}
+    decomposed = ["FCDDT", *(synced(replace(learning, sync_every=every)) for every in RARER)]
+    for name in decomposed:
+        _ratios(outcome, means, name)
+        _judge(outcome, means, name)
+    _compare(outcome, means)
+    _growth(outcome, means, "1 Gbit/s")
+    _bytes(outcome)
+    _region(outcome, settings, network)
+    at_base_load(outcome, settings, seeds, hyperperiods)
+    outcome.plots = [
+        Plot(
+            name="delay",
+            title="Mean delay of critical messages (modelled; dashed: paper)",
+            x="fog nodes",
+            y="us",
+            lines=[
+                *(Line(case.name, [(n, means[n, case.name].delay_us) for n in PAPER]) for case in cases(learning)),
+                *(Line(f"{method}, paper", [(n, PAPER[n][method][0]) for n in PAPER], dashed=True) for method in COMPARED),
+            ],
+        )
+    ]
+    return outcome
+
+
+def samples(settings: ExperimentSettings, nodes: int) -> int:
+    """Hyperperiods per mean, a multiple of all cycles of SYNCS; fewer nodes exchange fewer messages and need more of them."""
+    cycle = lcm(*(Learning(sync_every=every).cycle for every in SYNCS))
+    return cycle * ceil((60 if settings.quick else 100) * 18 / nodes / cycle)
+
+
+def _mean(nodes: int, case: PlacementCase, results: list[TrafficResult], outcome: Outcome) -> MeanCost:
+    paper = PAPER[nodes].get(case.method)
+    delay, delay_std = mean_std([result.delay_us for result in results])
+    load, load_std = mean_std([100 * result.load for result in results])
+    values, tensors, headers = case.learning.values(case.method), results[0].learning_bytes, results[0].header_bytes
+    more = {
+        "sync_every": case.learning.sync_every,
+        "values_per_fn_and_step": values,
+        "bytes_formula": case.learning.value_bytes * values,
+        "bytes_measured": tensors + headers,
+        "bytes_of_headers": headers,
+        "mbit_s_measured": fmean(result.mbit_s for result in results),
+    }
+    name = f"{nodes} FNs"
+    outcome.rows.append(TableRow(row=name, column=case.name, paper=paper[0] if paper else None, ours=delay, std=delay_std, unit="us", more=more))
+    share = TableRow(row=name, column=f"{case.name} bandwidth", paper=paper[1] if paper else None, ours=load, std=load_std, unit="%", more=more)
+    outcome.rows.append(share)
+    return MeanCost(delay, load)
+
+
+def _ratios(outcome: Outcome, means: dict[tuple[int, str], MeanCost], fcddt: str) -> None:
+    """Add the ratios between the methods. fcddt: the column that stands for FCDDT."""
+    shown, pairs = [], (("FL", "FCDDT"), ("CC", "FCDDT"), ("CC", "FL"))
+    for nodes, paper in PAPER.items():
+        cells = [str(nodes)]
+        for index, unit in enumerate(("delay", "bandwidth")):
+            for above, below in pairs:
+                name = fcddt if below == "FCDDT" else below
+                theirs = paper[above][index] / paper[below][index]  # type: ignore[index]
+                ours = _figure(means[nodes, above], index) / _figure(means[nodes, name], index)
+                if name != "FL" or fcddt == "FCDDT":  # CC/FL once
+                    outcome.rows.append(TableRow(row=f"{nodes} FNs", column=f"{above}/{name} {unit}", paper=theirs, ours=ours, unit="ratio"))
+                cells.append(f"{ours:.2f} ({theirs:.2f})")
+        shown.append(cells)
+    columns = [f"{above}/{below} {unit}" for unit in ("delay", "bandwidth") for above, below in pairs]
+    outcome.tables.append(ResultTable(f"Ratios with {fcddt}, ours (paper's)", ["FNs", *columns], shown))
+
+
+def _figure(mean: MeanCost, index: int) -> float:
+    return (mean.delay_us, mean.load)[index]
+
+
+def _judge(outcome: Outcome, means: dict[tuple[int, str], MeanCost], fcddt: str, where: str = "") -> None:
+    for index, what in enumerate(("delay", "bandwidth")):
+        wrong = [str(n) for n in PAPER if not _figure(means[n, fcddt], index) < _figure(means[n, "FL"], index) < _figure(means[n, "CC"], index)]
+        how = f"wrong at {', '.join(wrong)} FNs" if wrong else "at every size"
+        outcome.findings.append(held(f"{where}order {fcddt} < FL < CC in {what}, 4 to 18 FNs", not wrong, how))
+
+
+def _compare(outcome: Outcome, means: dict[tuple[int, str], MeanCost]) -> None:
+    added = {method: fmean(means[n, method].delay_us - means[n, "none"].delay_us for n in PAPER) for method in COMPARED}
+    theirs = {method: fmean(PAPER[n][method][0] for n in PAPER) - PAPER_NONE[0] for method in COMPARED}
+    none = fmean(means[n, "none"].delay_us for n in PAPER)
+    outcome.findings.append(f"Without learning traffic: {none:.1f} us (paper {PAPER_NONE[0]:g} us, {PAPER_NONE[1]:g} %).")
+    added_text = ", ".join(f"{method} +{added[method]:.1f} us (paper +{theirs[method]:.1f})" for method in COMPARED)
+    outcome.findings.append(f"Delay that learning adds, mean over the sizes: {added_text}.")
+
+
+def _growth(outcome: Outcome, means: dict[tuple[int, str], MeanCost], where: str) -> None:
+    """Judge the paper's shape: delays grow with the number of FNs."""
+    small, large = min(PAPER), max(PAPER)
+    ours = {method: means[large, method].delay_us / means[small, method].delay_us - 1 for method in COMPARED}
+    theirs = {method: PAPER[large][method][0] / PAPER[small][method][0] - 1 for method in COMPARED}
+    how = ", ".join(f"{method} {ours[method]:+.0%}, paper {theirs[method]:+.0%}" for method in COMPARED)
+    claim = f"{where}: delays grow from {small} to {large} FNs at least half as much as the paper's"
+    outcome.findings.append(held(claim, all(ours[method] >= theirs[method] / 2 for method in COMPARED), how))
+
+
+def _bytes(outcome: Outcome) -> None:
+    """Compare the simulated bytes with the formula; per FN they depend neither on the seed nor on the size."""
+    rows, wrong = [], []
+    learning = [row for row in outcome.rows if row.unit == "us" and row.more["values_per_fn_and_step"]]
+    for row in learning:
+        tensors = row.more["bytes_measured"] - row.more["bytes_of_headers"]
+        cells = (row.more["bytes_measured"], row.more["bytes_of_headers"], row.more["bytes_formula"], row.more["mbit_s_measured"])
+        rows.append([row.row, row.column, *(f"{cell:,.0f}" for cell in cells[:3]), f"{cells[3]:.2f}"])
+        wrong += [] if abs(tensors / row.more["bytes_formula"] - 1) <= 0.05 else [f"{row.column} at {row.row}"]
+    columns = ("FNs", "method", "simulated", "of these headers and requests", "formula (tensors)", "Mbit/s of all traffic")
+    outcome.tables.append(ResultTable("Bytes of learning per FN and step", columns, rows))
+    outcome.findings.append(
+        held("simulated bytes are within 5 % of the formula, and headers", not wrong, "; ".join(wrong) or f"{len(learning)} of {len(learning)}")
+    )
+
+
+def _region(outcome: Outcome, settings: ExperimentSettings, network: Network) -> None:
+    """Add the region by formula on a grid with its bounds, and simulations at points on both sides of them."""
+    rows, seeds = [], range(1 if settings.quick else 2)
+    for sync in SYNCS:
+        for hidden in WIDTHS:
+            cells = ["yes" if Learning(batch=batch, hidden=hidden, sync_every=sync).in_order() else "-" for batch in BATCHES]
+            low, high = bounds(hidden, sync)
+            rows.append([str(sync), str(hidden), *cells, f"{low:.0f} < B < {high:.0f}" if low < high else "nowhere"])
+    columns = ["sync_every", "h", *(f"B={batch}" for batch in BATCHES), "bounds of B"]
+    outcome.tables.append(ResultTable("Where FCDDT < FL < CC in bytes per step (exact `cut_gradient`; any dtype, any number of FNs)", columns, rows))
+    points = [(200, 64, 1), (200, 64, 2), (100, 64, 2), (600, 64, 2), (600, 64, 5)]
+    points += [] if settings.quick else [(200, 128, 2), (400, 128, 5), (400, 128, 10), (100, 32, 2), (50, 32, 2)]
+    learnings = {f"B={batch} h={hidden} sync_every={sync}": Learning(batch=batch, hidden=hidden, sync_every=sync) for batch, hidden, sync in points}
+    runs = {
+        (name, method): partial(simulate, 10, method, learning, network, samples=samples(settings, 10))
+        for name, learning in learnings.items()
+        for method in COMPARED
+    }
+    results = settings.by_seed(runs, seeds, "region")
+    checked, differ = [], []
+    for name, learning in learnings.items():
+        delays = [fmean(result.delay_us for result in results[name, method]) for method in COMPARED]
+        order = delays[0] < delays[1] < delays[2]
+        checked.append(
+            [
+                *map(str, (learning.batch, learning.hidden, learning.sync_every)),
+                *(f"{delay:.2f}" for delay in delays),
+                "yes" if order else "-",
+                "yes" if learning.in_order() else "-",
+            ]
+        )
+        near = learning.values("FCDDT") / learning.values("FL")
+        differ += [] if order == learning.in_order() else [f"{name}, where FCDDT's bytes are {near:.2f} of FL's"]
+    columns = ["B", "h", "sync_every", *(f"{method} us" for method in COMPARED), "order in delay", "order in bytes"]
+    outcome.tables.append(ResultTable("The same in simulated delay, 10 FNs", columns, checked))
+    outcome.findings.append(
+        held("the order in delay is the order in bytes at the points simulated", not differ, "; ".join(differ) or f"{len(points)} points")
+    )
+
+
+def bounds(hidden: int, sync_every: int) -> tuple[float, float]:
+    """(lower, upper) bound of B: above the lower FL < CC, below the upper FCDDT < FL."""
+    one = Learning(hidden=hidden)
+    return 2 * one.weights / one.inputs, (one.weights - one.local / sync_every) / hidden
+
+
+# -- at the paper's base load --------------------------------------------------------------
+
+
+def at_base_load(outcome: Outcome, settings: ExperimentSettings, seeds: range, hyperperiods: int) -> None:
+    """Add the table on links that critical traffic alone fills as in the paper, once for each learning traffic of AT_BASE_LOAD."""
+    methods: tuple[Method, ...] = ("none", *COMPARED)
+    runs = {
+        (name, f"{nodes} FNs", method): partial(simulate, nodes, method, learning, BASE_LOAD, samples=hyperperiods)
+        for name, learning in AT_BASE_LOAD.items()
+        for nodes in PAPER
+        for method in methods
+    }
+    results = settings.by_seed(runs, seeds, "base load")
+    base = fmean(100 * result.load for (_, _, method), each in results.items() if method == "none" for result in each)
+    claim = f"{_rates(BASE_LOAD)} give the paper's base load of {PAPER_NONE[1]:g} %, within one point"
+    outcome.findings.append(held(claim, abs(base - PAPER_NONE[1]) <= 1, f"{base:.1f} %"))
+    for name in AT_BASE_LOAD:
+        _base_load_table(outcome, f"base load, {name}", {n: {method: results[name, f"{n} FNs", method] for method in methods} for n in PAPER})
+
+
+def _base_load_table(outcome: Outcome, where: str, results: dict[int, dict[Method, list[TrafficResult]]]) -> None:
+    means: dict[tuple[int, str], MeanCost] = {}
+    lines = []
+    for nodes, by_method in results.items():
+        lines.append([str(nodes)])
+        for method, each in by_method.items():
+            delay, delay_std = mean_std([result.delay_us for result in each])
+            load, load_std = mean_std([100 * result.load for result in each])
+            means[nodes, method] = MeanCost(delay, load)
+            paper_us, paper_load = PAPER[nodes].get(method, (None, None))
+            note = "overloaded" if any(result.busiest > 1 for result in each) else ""
+            rates = {"access_bits_s": BASE_LOAD.access_bits_s, "trunk_bits_s": BASE_LOAD.trunk_bits_s}
+            row = partial(TableRow, row=f"{nodes} FNs", note=note, more=rates)
+            outcome.rows.append(row(column=f"{where}: {method}", paper=paper_us, ours=delay, std=delay_std, unit="us"))
+            outcome.rows.append(row(column=f"{where}: {method} bandwidth", paper=paper_load, ours=load, std=load_std, unit="%"))
+            lines[-1] += [f"{delay / 1000:.1f}{'*' if note else ''}", f"{load:.1f}"]
+    busiest = max(result.busiest for by_method in results.values() for each in by_method.values() for result in each)
+    title = f"At the paper's {where} ({_rates(BASE_LOAD)}): delay and offered load"
+    title += "; *: a link is overloaded, so the delay is that of the first hyperperiod and keeps growing" if busiest > 1 else ""
+    outcome.tables.append(ResultTable(title, ["FNs", *(f"{method} {unit}" for method in results[min(results)] for unit in ("ms", "%"))], lines))
+    outcome.findings.append(held(f"{where}: every link carries its traffic", busiest <= 1, f"the busiest is offered {busiest:.0%} of its rate"))
+    if busiest <= 1:
+        _judge(outcome, means, "FCDDT", f"{where}: ")
+        _growth(outcome, means, where)
+
+
+def _rates(network: Network) -> str:
+    return f"access {network.access_bits_s / 1e6:g} Mbit/s, trunk {network.trunk_bits_s / 1e6:g} Mbit/s"

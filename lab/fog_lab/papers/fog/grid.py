@@ -1,0 +1,125 @@
+"""The grid on which fog learning is compared with federated learning. It was fixed before its first run, as were goal and target accuracy.
+
+star:              device ---- cloud
+edge behind LTE:   devices ==== each other; device --LTE-- edge node; edge nodes ==== each other; edge node -- cloud
+edge on site:      devices ==== each other and their edge node; edge node -- cloud
+"""
+
+from __future__ import annotations
+
+from itertools import product
+from typing import Any, Final, Literal
+
+from msgspec import Struct
+
+from fog_lab.papers.stage import StageTask
+
+LinkName = Literal["wifi", "lan", "lte"]
+WiringShape = Literal["star", "edge behind LTE", "edge on site"]
+LINKS: Final[dict[LinkName, str]] = {"wifi": "WiFi", "lan": "Ethernet", "lte": "LTE"}
+SIZES: Final = (5, 10, 25)
+TURNS: Final = (1, 3)
+PERIODS: Final = (1, 2, 5)
+GRAPH: Final = {"graph": "small_world", "degree": 4, "rewire": 0.5}
+"""Four neighbours on average; with three or five members it is the full graph."""
+GOAL: Final = {"above_device_saved": 0.8, "energy_saved": 0.5}
+"""The paper's savings, asked of all bytes above the devices, and of the devices' energy with radio states."""
+
+
+class ClusterSchedule(Struct, frozen=True):
+    """The part of a point on which learning depends."""
+
+    size: int
+    """Devices in a cluster; a star has as many devices as all clusters."""
+    turns: int
+    """Turns of each consensus; 0: a star."""
+    period: int
+    """Trainings of a device per round of the cloud. A cluster averages after each, a star only after the last."""
+
+    def __str__(self) -> str:
+        return f"size {self.size}, " + (f"turns {self.turns}, " if self.turns else "") + f"period {self.period}"
+
+
+class Wiring(Struct, frozen=True):
+    """The part of a point on which only costs depend."""
+
+    shape: WiringShape
+    link: LinkName
+    """Inside a cluster; in a star, from a device to the cloud."""
+
+    def __str__(self) -> str:
+        return f"star over {LINKS[self.link]}" if self.shape == "star" else f"{LINKS[self.link]}, {self.shape}"
+
+
+class GridPoint(Struct, frozen=True):
+    wiring: Wiring
+    schedule: ClusterSchedule
+
+    def __str__(self) -> str:
+        return f"{self.wiring}, {self.schedule}"
+
+    @property
+    def baseline(self) -> GridPoint:
+        """Conventional federated learning on as many devices, against which savings count."""
+        return GridPoint(Wiring("star", "lte"), ClusterSchedule(self.schedule.size, 0, 1))
+
+    @property
+    def matched(self) -> GridPoint:
+        """The star with the same period, whose devices have the link by which this point's reach their edge node."""
+        link = "lte" if self.wiring.shape == "edge behind LTE" else self.wiring.link
+        return GridPoint(Wiring("star", link), ClusterSchedule(self.schedule.size, 0, self.schedule.period))
+
+
+TREES: Final = (*(Wiring("edge behind LTE", link) for link in LINKS), Wiring("edge on site", "wifi"), Wiring("edge on site", "lan"))
+
+
+def grid(quick: bool) -> list[GridPoint]:
+    """The points of fog learning. quick: one turn, and periods above 1 for the smallest clusters only."""
+    schedules = [ClusterSchedule(*each) for each in product(SIZES, TURNS, PERIODS)]
+    chosen = [each for each in schedules if not quick or (each.turns == 1 and (each.period == 1 or each.size == SIZES[0]))]
+    return [GridPoint(wiring, schedule) for wiring in TREES for schedule in chosen]
+
+
+class Workload(Struct, frozen=True, kw_only=True):
+    """Data, model and training, the same at all points."""
+
+    data: str
+    hidden: int
+    """Units of the MLP's hidden layer."""
+    target: float = 0.9
+    """Accuracy up to which costs count."""
+    most_trainings: int = 400
+    """Trainings of a device after which the target counts as missed."""
+    lr: float = 0.1
+    batch: int = 16
+    local_steps: int = 1
+    """Steps of one training."""
+    clusters: int = 5
+    test_limit: int = 5000
+
+    def spec(self, schedule: ClusterSchedule, rounds: int, seed: int) -> dict[str, Any]:
+        """The job file."""
+        star = {"name": "fedavg", "local_steps": self.local_steps * schedule.period}
+        fog = {"name": "fog", "mode": "d2d", "uplink": "sample", "downlink": "relay", "local_steps": self.local_steps, "period": schedule.period}
+        method = {**fog, "consensus": {**GRAPH, "turns": schedule.turns}} if schedule.turns else star
+        return {
+            "name": f"paper-{method['name']}",
+            "method": method,
+            "model": {"name": "mlp", "hidden": [self.hidden]},
+            "data": {"name": self.data, "partition": {"kind": "shards", "shards_per_node": 2}, "test_limit": self.test_limit},
+            "train": {"rounds": rounds, "batch_size": self.batch, "lr": self.lr},
+            "seed": seed,
+        }
+
+    def tree(self, size: int, on_site: bool = False) -> list[StageTask]:
+        """Tasks of fog: a site per cluster, an edge node for each, the cloud. The edge nodes share a site, unless each is on that of its cluster."""
+        tasks = [StageTask("server", "server", tier="cloud", site="cloud")]
+        for cluster in range(self.clusters):
+            head, site = f"aggregator-{cluster}", f"cluster-{cluster}"
+            tasks.append(StageTask(head, "aggregator", parent="server", tier="fog", site=site if on_site else "edge"))
+            tasks += [StageTask(f"trainer-{slot}", "trainer", slot, head, "thing", site) for slot in range(cluster * size, (cluster + 1) * size)]
+        return tasks
+
+
+FULL: Final = Workload(data="mnist", hidden=32)
+QUICK: Final = Workload(data="digits", hidden=256)

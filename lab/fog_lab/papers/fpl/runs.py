@@ -1,0 +1,80 @@
+"""The runs behind figures 5 and 6 and table I of the FPL paper. Experiments that are run together share them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from statistics import fmean
+from typing import Final
+
+from msgspec import Struct
+
+from fog_lab.papers.base import ExperimentSettings, Line, Outcome
+from fog_lab.papers.fpl.costs import TrainingExpense, expense
+from fog_lab.papers.fpl.learning import ARMS, PROX_MU, FiveSources, LearningCurve, learn
+
+FULL: Final = FiveSources()
+QUICK: Final = FiveSources(examples=1280, tests=1200)
+JOINT: Final = ("FPL J→F2", "FPL J→F1")
+AVERAGED: Final = tuple(arm for arm in ARMS if arm.startswith("gFL"))
+
+
+class FiveSourceRuns(Struct, frozen=True):
+    """What the reports are made of."""
+
+    setup: FiveSources
+    seeds: tuple[int, ...]
+    curves: dict[str, list[LearningCurve]]
+    """By method, one per seed."""
+
+    def each(self, arm: str, what: Callable[[LearningCurve], float]) -> list[float]:
+        return [what(curve) for curve in self.curves[arm]]
+
+
+def runs(settings: ExperimentSettings, setup: FiveSources | None = None) -> FiveSourceRuns:
+    """setup: for tests."""
+    setup = setup or (QUICK if settings.quick else FULL)
+    seeds = tuple(settings.repeat(full=10, quick=1))
+    return FiveSourceRuns(setup, seeds, settings.by_seed({arm: partial(learn, setup, arm) for arm in ARMS}, seeds, "training"))
+
+
+def expenses(settings: ExperimentSettings, found: FiveSourceRuns, arms: Iterable[str]) -> dict[str, list[TrainingExpense]]:
+    """Time, bytes and energy of these methods in the simulator, one per seed."""
+    return settings.by_seed({arm: partial(expense, found.setup, arm) for arm in arms}, found.seeds, "network")
+
+
+def report(found: FiveSourceRuns) -> Outcome:
+    """An outcome with what all reports say."""
+    setup = found.setup
+    return Outcome(
+        setting={
+            "data": setup.data,
+            "training examples": setup.examples,
+            "sources": "blurred, erased, mirrored, upside-down, cropped",
+            "model": f"leaf_cnn, channels {setup.channels[0]} and {setup.channels[1]}, hidden {setup.hidden}",
+            "batch": setup.batch,
+            "optimiser": f"Adam {setup.lr:g}",
+            "seeds": list(found.seeds),
+        },
+        assumptions=[
+            "All methods see the same examples, each source all of them in its own view. An epoch is one pass of each source over them.",
+            f"Training stops once {setup.patience} epochs in a row have not lowered the validation loss, at the latest after {setup.epochs}. All figures are those of the "
+            "epoch with the lowest one. The validation set is the test part, for all methods alike.",
+            f"gFL: each source has its own model; the named blocks are averaged after each epoch, with FedProx (mu = {PROX_MU:g}), and Adam is "
+            "reset. Transfer images: one model; a step takes a batch of each source. Both have one answer per source: "
+            "their validation loss is the mean of the five.",
+        ],
+        simulated=[
+            "Training is real: the ops of the jobs, one after another in one process. "
+            "Over nodes the same ops give the same model (see `fogctl docs fpl`).",
+        ],
+    )
+
+
+def loss_lines(found: FiveSourceRuns) -> list[Line]:
+    """Mean validation loss by epoch, as far as all seeds went."""
+    lines = []
+    for arm, curves in found.curves.items():
+        losses = zip(*([rating.loss for rating in curve.ratings] for curve in curves), strict=False)
+        lines.append(Line(arm, [(float(epoch), fmean(each)) for epoch, each in enumerate(losses, 1)]))
+    return lines

@@ -1,0 +1,60 @@
+"""2 to 6 UAVs: one agent that chooses among all 5^n joint actions, beside value decomposition with an agent for each UAV."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from statistics import fmean
+
+from msgspec.structs import replace
+
+from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, above, mean_std
+from fog_lab.papers.marl.runs import JOINT, LOCAL, RATED, UAV, UavTeam, with_interval
+
+RANDOM = "random flight"
+
+
+def run(settings: ExperimentSettings, team: UavTeam | None = None) -> Outcome:
+    """team: for tests; its `agents` is the largest number."""
+    team, seeds = team or (UavTeam(agents=4, rounds=20) if settings.quick else UavTeam(agents=6)), settings.repeat(full=5)
+    teams, names = {count: replace(team, agents=count) for count in range(2, team.agents + 1)}, (JOINT, "vdn")
+    runs = settings.by_seed({(f"{count} UAVs", name): partial(each.flown, name) for count, each in teams.items() for name in names}, seeds)
+    served = {
+        count: {RANDOM: list(map(each.at_random, seeds))} | {name: [run.served for run in runs[f"{count} UAVs", name]] for name in names}
+        for count, each in teams.items()
+    }
+    cells = [
+        [
+            str(count),
+            str(UAV.spaces(count).actions ** count),
+            *map(with_interval, values.values()),
+            *(f"{fmean(run.cpu_s for run in runs[f'{count} UAVs', name]):.0f}" for name in names),
+        ]
+        for count, values in served.items()
+    ]
+    columns = ("UAVs", "joint actions", RANDOM, *names, *(f"CPU s, {name}" for name in names))
+    lines = [Line(name, [(count, fmean(values[name])) for count, values in served.items()]) for name in (RANDOM, *names)]
+    return Outcome(
+        rows=list(_rows(served)),
+        tables=[ResultTable("Served fraction, with 95 % intervals", columns, cells)],
+        plots=[Plot(name="served", title=f"After {team.rounds * team.updates} updates", x="UAVs", y="served fraction", lines=lines)],
+        setting=team.setting(seeds) | {"agents": list(teams)},
+        findings=[
+            above(f"{count} UAVs: {better} serves more than {worse}", values[better], values[worse])
+            for better, worse in ((JOINT, RANDOM), ("vdn", JOINT))
+            for count, values in served.items()
+        ],
+        assumptions=[
+            RATED,
+            "An agent has learned if it serves more than random flight in the same episodes.",
+            "Every number of UAVs has the same updates, hidden layers and settings, which were tuned for three (marl-uav).",
+        ],
+        simulated=[LOCAL],
+    )
+
+
+def _rows(served: Mapping[int, Mapping[str, Sequence[float]]]) -> Iterator[TableRow]:
+    for count, by_name in served.items():
+        for name, values in by_name.items():
+            mean, std = mean_std(values)
+            yield TableRow(row=f"{count} UAVs", column=name, ours=mean, std=std, unit="served fraction", more={"values": values})

@@ -1,0 +1,41 @@
+"""The best that any policy can serve in the environment `uav` on its grid, by dynamic programming over the cells of all UAVs."""
+
+from __future__ import annotations
+
+from functools import reduce
+from itertools import product
+from typing import Final
+
+import numpy as np
+
+from fog_learning.research.environments.uav import MOVES, UavField
+from fog_learning.research.environments.uav_settings import UavSettings
+
+MOST_PLACINGS: Final = 10**6
+
+
+def optimum(settings: UavSettings, agents: int) -> float | None:
+    """Expected served over expected asked requests of a planner that knows the users and steers all UAVs from their random starts.
+
+    Requests are drawn after the move and independently, so no observation can add to it. None: more than MOST_PLACINGS ways to place the
+    UAVs, or not the plain grid.
+    """
+    side = settings.side
+    if side ** (2 * agents) > MOST_PLACINGS or (settings.space, settings.coverage, settings.base, settings.battery) != (
+        "grid",
+        "distance",
+        None,
+        None,
+    ):
+        return None
+    field, cells = UavField(settings, agents), np.array(list(product(range(side), repeat=2)))
+    reached = np.clip(cells + MOVES[:5, None], 0, side - 1).astype(int) @ (side, 1)
+    served = np.zeros((len(settings.clusters), *[len(cells)] * agents), np.uint8)
+    for cluster, cover in zip(field.cluster_of, field.covered(cells[None])[0].T, strict=True):
+        served[cluster] += reduce(np.logical_or.outer, [cover] * agents)
+    value = np.zeros(served.shape[1:], np.float32)
+    for busy in field.busy[::-1]:
+        value += served[busy].sum(0)
+        for agent in range(agents):
+            value = reduce(np.maximum, (value.take(targets, agent) for targets in reached))
+    return float(value.mean(dtype=np.float64) / field.busy[:, field.cluster_of].sum())

@@ -1,0 +1,267 @@
+"""A job on a given placement, in virtual time: the real hosts, transfer, machines and ops; modelled links and nodes.
+
+There is neither coordinator nor agent, because no node fails and the tree or star must be exactly the paper's. Each node has up to
+two interfaces: one inside its site (`d2d` topics) and one for all other messages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from fog_agent.daemon.supervisor import AgentLimits
+from fog_common.errors import ConfigError, JobFailed, TimedOut
+from fog_common.ids import COORDINATOR
+from fog_common.runtime.checkpoints.record import Record
+from fog_common.runtime.machine import Peer, RoundRecord
+from fog_common.wire.control.messages import DesiredJob, Placement, Profile, TaskState
+from fog_common.wire.facts import NodeLink
+from fog_common.wire.planes import SENT_AS, ByteUse
+from fog_learning.core.job_reader import job_from
+from fog_learning.core.registry import own_terms, resolve_method, rounds_of
+from fog_learning.models.groups import group_of
+from fog_sim.cell import Cell, Terminal
+from fog_sim.costs import OpenBackend
+from fog_sim.kernel import Kernel
+from fog_sim.lane import Lane, Port
+from fog_sim.links import WIRED, LinkModel, NodeModel
+from fog_sim.network import Connection, SimBroker
+from fog_sim.node import SimNode
+from fog_sim.radio.modes import asking
+from fog_sim.radio.station import BaseStation
+from fog_sim.runs.progress import advance
+from fog_sim.worker import SharedBackend, SimWorker
+
+CLOUD = NodeModel(flops=50e9, disk_bytes_s=200e6)
+
+
+class StageTask(Struct, frozen=True):
+    """A seat of the stage: one node per task."""
+
+    name: str
+    role: str
+    slot: int = -1
+    parent: str = ""
+    tier: str = "edge"
+    site: str = "home"
+    rows: int = 0
+    """Training rows that the table tells of its slot; 0: unknown."""
+    link: NodeLink = NodeLink()
+    """The link that the table tells of its node."""
+
+
+class Moved(Struct, frozen=True):
+    """Bytes through one interface of a node: payloads, topics and frame headers, including acknowledgements."""
+
+    sent: int = 0
+    received: int = 0
+    transfer_j: float = 0.0
+    """Joules of the radio for these bytes and their time on air."""
+    tail_j: float = 0.0
+    """Joules of the radio's tails and promotions until the end of the run."""
+
+    @property
+    def total(self) -> int:
+        return self.sent + self.received
+
+
+class StageBroker(SimBroker):
+    """Drops messages to the coordinator, which does not exist."""
+
+    def publish(self, sender: Connection, topic: str, payload: bytes, qos: int, retain: bool) -> None:
+        if f"/{COORDINATOR}/" not in topic:
+            super().publish(sender, topic, payload, qos, retain)
+
+
+class Finished(Struct, frozen=True):
+    """Results of one run."""
+
+    history: tuple[RoundRecord, ...]
+    virtual_s: float
+    """Modelled seconds from the first message of the job to the root's end."""
+    far: dict[str, Moved]
+    """Node -> bytes through its interface to other sites."""
+    near: dict[str, Moved]
+    """Node -> bytes through its interface inside its site."""
+    op_joules: dict[str, float]
+    sent: dict[str, int]
+    """Published payload bytes by plane: up, down, d2d, cast (a cast counts once)."""
+    ideal_bytes: int
+    """Bytes of tensors alone, each counted once per message or cast."""
+    ideal_cast_bytes: int
+    """Part of `ideal_bytes` that casts carried."""
+    ideal_root_bytes: int = 0
+    """Part of `ideal_bytes` that the root has sent."""
+    parts: dict[ByteUse, int] = {}
+    """The bytes of `sent` by use."""
+
+    def accuracy(self) -> float:
+        return float(self.history[-1].numbers["accuracy"])
+
+
+class Stage:
+    """A job on a given placement. links: (far, near or None) of a task's node, far also as a terminal of a cell; model: of its node;
+    redraw_s: seconds between two draws of the nodes' speeds from [1 - spread, 1 + spread]; 0: the model's speeds. buddy: the task
+    whose node keeps copies of the root's Saves; '': none. cell: has the nodes with data, in place of their `links`."""
+
+    fleet = "stage"
+
+    def __init__(
+        self,
+        spec: dict[str, Any],
+        tasks: Sequence[StageTask],
+        *,
+        links: Callable[[StageTask], tuple[LinkModel | Terminal, LinkModel | None]] = lambda task: (WIRED, None),
+        model: Callable[[StageTask], NodeModel] = lambda task: CLOUD if task.tier == "cloud" else NodeModel(),
+        backend: OpenBackend | None = None,
+        seed: int = 0,
+        redraw_s: float = 0.0,
+        spread: float = 0.0,
+        buddy: str = "",
+        cell: Cell | None = None,
+    ) -> None:
+        import random
+
+        self.kernel = Kernel()
+        self.broker: SimBroker = StageBroker(self.kernel, seed)
+        self.nodes: dict[str, SimNode] = {}
+        self.station = None if cell is None else BaseStation.of(cell, self.kernel, self.nodes)
+        spec = spec if cell is None or self.station is None else asking(spec, cell.model)
+        self.job = job_from(spec, "the experiment's job")
+        if self.job.own_models is None and own_terms(self.job) is not None:  # an experiment counts the bytes of training
+            spec = {**spec, "own_models": {"to": "nowhere"}}
+            self.job = job_from(spec)
+        if backend is None:
+            from fog_lab.papers.backend import on_cpu
+
+            backend = on_cpu
+        self.spec, self._backend, self._tasks = spec, backend, tuple(tasks)
+        self._random, self._redraw_s, self._spread = random.Random(f"stage-{seed}"), redraw_s, spread
+        method, _ = resolve_method(self.job)
+        self.root = next(task.name for task in tasks if task.role == method.root)
+        self.on_round: Callable[[int], None] = lambda number: None
+        """Called when the root's Save of a round is on its disk, before the next round's first byte leaves."""
+        self._buddies = {self.root: buddy} if buddy else {}
+        self._began = 0.0
+        self._prepared: SharedBackend | None = None
+        self._closed: list[RoundRecord] = []
+        self.workers: dict[str, SimWorker] = {}
+        for task in self._tasks:
+            profile = Profile(tier=task.tier, site=task.site, cores=4, memory_bytes=4 << 30, memory_free_bytes=4 << 30, torch=True)
+            port = Port(cell.terminal(task.name)) if cell is not None and task.slot >= 0 else Port(*links(task), task.site)
+            node = SimNode(self, task.name, profile, model(task), port, seed=seed, limits=AgentLimits(), chunk_bytes=256 * 1024)
+            self.nodes[task.name] = node
+            self.workers[task.name] = node.workers[self.job.name] = SimWorker(node, self.job.name, 1)
+
+    # -- for nodes (fog_sim.worker.World) ----------------------------------------------------
+
+    def prepared(self, desired: DesiredJob) -> SharedBackend:
+        if self._prepared is None:
+            roster = {task.name: task.slot for task in self._tasks if task.slot >= 0}
+            self._prepared = SharedBackend(self.job, *self._backend(self.job, roster, len(set(roster.values()))))
+        return self._prepared
+
+    def saved(self, node: str, record: Record, replica: bool) -> None:
+        if record.task == self.root and not replica:
+            self.on_round(record.label)
+
+    def trace(self, what: str, node: str, text: str) -> None:
+        if what == "op failed":
+            raise JobFailed(f"{node}: {text}")
+
+    # -- the run ---------------------------------------------------------------------------
+
+    def run(self, limit_s: float = 1e6, done: Callable[[tuple[RoundRecord, ...]], bool] = lambda history: False) -> Finished:
+        """Run until the root has finished, or done(history) is true. JobFailed with the root's reason, ConfigError with the workers' problems,
+        TimedOut after limit_s virtual seconds."""
+        self._place(1, live=False)
+        self._until(60.0, lambda: all(worker.core.phase in ("ready", "refused") for worker in self.workers.values()))
+        if problems := sorted({problem for worker in self.workers.values() for problem in worker.core.problems}):
+            raise ConfigError("; ".join(problems))
+        self._began = self.kernel.now
+        if self._redraw_s:
+            self._redraw()
+        self._place(2, live=True)
+        state, rounds = self.root_state(), rounds_of(self.job)
+
+        def ended() -> bool:
+            nonlocal state
+            state = self.root_state()
+            advance(len(self._closed) / rounds)
+            return state.finished or done(tuple(self._closed))
+
+        if not self._until(limit_s, ended):
+            raise TimedOut(f"{self.job.name} is in round {state.round} after {limit_s:g} simulated seconds; it waits for {state.waiting}")
+        if state.why:
+            raise JobFailed(state.why)
+        return self.so_far()
+
+    def so_far(self) -> Finished:
+        """The results up to now; the history may lack the newest rounds."""
+        workers = self.workers.values()
+        return Finished(
+            history=tuple(self._closed),
+            virtual_s=self.kernel.now - self._began,
+            far={name: _moved(node.port, self.kernel.now) for name, node in self.nodes.items()},
+            near={name: _moved(node.port.local, self.kernel.now) for name, node in self.nodes.items()},
+            op_joules={name: node.op_joules for name, node in self.nodes.items()},
+            sent={plane: sum(worker.core.sent[plane] for worker in workers) for plane in ("up", "down", "d2d", "cast")},
+            ideal_root_bytes=host.mail.ideal_bytes if (host := self.workers[self.root].core.host) else 0,
+            parts={use: sum(worker.core.figures.sent_bytes[use] for worker in workers) for use in SENT_AS},
+            ideal_bytes=sum(worker.core.host.mail.ideal_bytes for worker in workers if worker.core.host is not None),
+            ideal_cast_bytes=sum(worker.core.host.mail.ideal_cast_bytes for worker in workers if worker.core.host is not None),
+        )
+
+    def _until(self, limit_s: float, reached: Callable[[], bool]) -> bool:
+        until, step = self.kernel.now + limit_s, 0.05
+        while not reached():
+            if self.kernel.now >= until or not self.kernel.pending:
+                return False
+            self.kernel.run(min(until, self.kernel.now + step))
+            step = min(1.0, step * 1.5)
+        return True
+
+    def root_state(self) -> TaskState:
+        """The root's state, after its closed rounds were taken over."""
+        host = self.workers[self.root].core.host
+        assert host is not None
+        while True:
+            state = next((state for state in host.task_states(self.kernel.now) if state.task == self.root), TaskState(self.root, 0))
+            if not state.history:
+                return state
+            self._closed += state.history
+            host.on_history_seen(state.history[-1].round)
+
+    def _place(self, view: int, live: bool) -> None:
+        peers = tuple(
+            Peer(task.name, task.role, task.slot, task.name, task.site, task.tier, int(live), view, task.parent, 0, task.link, task.rows)
+            for task in self._tasks
+        )
+        groups = (peer.slot >= 0 and group_of(self.job, peer.slot, peer.node, peer.tier, peer.site, {}) for peer in peers)
+        peers = tuple(replace(peer, model=group) if group else peer for peer, group in zip(peers, groups, strict=True))
+        slots = len({peer.slot for peer in peers if peer.slot >= 0})
+        desired = DesiredJob(self.job.name, self.spec, Placement(self.job.name, view, self.root, peers, buddies=self._buddies, slots=slots))
+        for worker in self.workers.values():
+            worker.assign(desired)
+
+    def _redraw(self) -> None:
+        for task in self._tasks:
+            if task.slot >= 0:
+                self.nodes[task.name].slowness = 1.0 / (1.0 + self._spread * self._random.uniform(-1.0, 1.0))
+        self.kernel.after(self._redraw_s, self._redraw)
+
+
+def _moved(lane: Lane | None, now: float) -> Moved:
+    return Moved() if lane is None else Moved(lane.sent_bytes, lane.received_bytes, lane.transfer_j, lane.tail.joules(now))
+
+
+def star(spec: dict[str, Any], nodes: int) -> list[StageTask]:
+    """Tasks of a star: the method's root in the cloud, and its data roles on each of `nodes` nodes of one site."""
+    method, _ = resolve_method(job_from(spec, "the experiment's job"))
+    root = method.root
+    data = [role for role in method.roles if role.bound == "slot"]
+    tasks = [StageTask(root, root, tier="cloud", site="cloud")]
+    return tasks + [StageTask(f"{role.name}-{slot}", role.name, slot, root) for role in data for slot in range(nodes)]

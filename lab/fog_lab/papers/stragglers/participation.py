@@ -1,0 +1,81 @@
+"""Four of twenty unequal nodes train in a round: rounds, seconds and accuracy under each rule of `participation.by`."""
+
+from __future__ import annotations
+
+from functools import partial
+from itertools import pairwise
+from random import Random
+from statistics import fmean
+from typing import Any, Final
+
+from msgspec import Struct
+from msgspec.structs import asdict, replace
+
+from fog_common.wire.control.slots import Slots
+from fog_lab.papers.backend import read_once
+from fog_lab.papers.base import ExperimentSettings, Outcome, TableRow, mean_std
+from fog_lab.papers.stage import CLOUD, Stage, star
+from fog_learning.core.job_reader import job_from
+from fog_learning.job.participation import SAMPLING_RULES
+from fog_learning.training.backends.torch import TorchBackend
+from fog_sim.links import LAN, NodeModel
+
+PARTITIONS: Final = ("iid", "dirichlet")
+LAST: Final = 10
+"""Rounds over which the final accuracy is averaged."""
+
+
+class SampledFleet(Struct, frozen=True, kw_only=True):
+    nodes: int = 20
+    count: int = 4
+    rounds: int = 60
+    target: float = 0.9
+    alpha: float = 0.3
+    flops: float = 2e7
+    """Of the fastest node; the others are up to `slower` times slower, evenly in the logarithm."""
+    slower: float = 10.0
+
+    def play(self, rule: str, partition: str, seed: int) -> dict[str, float]:
+        """Column -> figure of one run. A run that misses the target counts with its end."""
+        spec: dict[str, Any] = {
+            "name": "participation",
+            "method": {"name": "fedavg", "local_steps": 5},
+            "model": {"name": "mlp", "hidden": [32]},
+            "data": {"name": "digits", "partition": {"kind": partition, **({"alpha": self.alpha} if partition == "dirichlet" else {})}},
+            "train": {"rounds": self.rounds, "batch_size": 32, "lr": 0.2},
+            "participation": {"count": self.count, "by": rule},
+            "seed": seed,
+        }
+        rows = TorchBackend(job_from(spec), {}, self.nodes, device="cpu", threads=1, read=read_once).rows
+        tasks = [task if task.slot < 0 else replace(task, rows=len(rows.train(task.slot))) for task in star(spec, self.nodes)]
+        places = Random(seed).sample(range(self.nodes), self.nodes)
+        speeds = [self.flops / self.slower ** (place / (self.nodes - 1)) for place in places]
+        stage = Stage(spec, tasks, links=lambda task: (LAN, None), model=lambda task: CLOUD if task.slot < 0 else NodeModel(flops=speeds[task.slot]))
+        history = stage.run().history
+        reached = next((record for record in history if record.numbers["accuracy"] >= self.target), None)
+        turns = [[record.round for record in history if Slots.in_bits(slot, record.slots)] for slot in range(self.nodes)]
+        return {
+            "rounds to the target": (reached or history[-1]).round,
+            "seconds to the target": (reached or history[-1]).closed_at,
+            "missed the target": float(reached is None),
+            "final accuracy": fmean(record.numbers["accuracy"] for record in history[-LAST:]),
+            "longest wait": max(later - earlier - 1 for own in turns for earlier, later in pairwise([0, *own, self.rounds + 1])),
+            "largest share of rounds": max(map(len, turns)) / self.rounds,
+        }
+
+
+def run(settings: ExperimentSettings, fleet: SampledFleet | None = None) -> Outcome:
+    """fleet: for tests."""
+    fleet = fleet or SampledFleet()
+    seeds = settings.repeat(full=5, quick=1)
+    outcome = Outcome(
+        setting=asdict(fleet) | {"seeds": list(seeds)},
+        assumptions=["Digits, an MLP with 32 units, 5 steps a round. A node's speed does not depend on its rows."],
+        simulated=["Training and messages are real; the nodes' speeds and their local network are modelled."],
+    )
+    cases = {(partition, rule): partial(fleet.play, rule, partition) for partition in PARTITIONS for rule in SAMPLING_RULES}
+    for (partition, rule), runs in settings.by_seed(cases, seeds).items():
+        for column in runs[0]:
+            mean, std = mean_std([each[column] for each in runs])
+            outcome.rows.append(TableRow(row=f"{partition}, {rule}", column=column, ours=mean, std=std))
+    return outcome

@@ -1,0 +1,67 @@
+"""Serving without onnxruntime, for tests of everything but models: an answer is a digest of the file and the row, so that each can be checked.
+
+Any file is a model, and all agree on the class of a row, and on its values within 1 %, unless the file contains one of these:
+
+    standin:broken    it does not load
+    standin:contrary  it names another class
+    standin:slow      it is timed at twice as long
+    standin:failing   it passes its self-test, and fails on requests
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import prod
+from types import SimpleNamespace
+from typing import Any, Final
+
+import numpy as np
+from blake3 import blake3
+from numpy.typing import NDArray
+
+from fog_common.errors import OpError
+from fog_common.wire.serving.deployment import Export, Signature, TensorSpec
+from fog_learning.serving.inference.checks import DTYPES
+from fog_learning.serving.inference.messages import InferTensor, InferTensors
+from fog_learning.serving.inference.session import Feed, Runnable, Terminable, feed_of
+from fog_learning.serving.session_backend import SessionBackend
+
+RUN_S: Final = 0.001
+
+
+class StandinSessions(SessionBackend):
+    def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
+        if b"standin:broken" in content:
+            raise OpError("it is not a model")
+        return _Graph(content, export.signature)
+
+
+def standin_outputs(content: bytes, signature: Signature, inputs: Sequence[InferTensor]) -> InferTensors:
+    """The right answer of the file with this content."""
+    arrays = _Graph(content, signature).run([], feed_of(inputs))
+    return tuple(InferTensor(spec.name, spec.datatype, array.shape, array.tobytes()) for spec, array in zip(signature.outputs, arrays, strict=True))
+
+
+class _Graph:
+    def __init__(self, content: bytes, signature: Signature) -> None:
+        self._digest, self._signature, self._runs = blake3(content).digest(), signature, 0
+        self._contrary, self._slow, self._failing = (b"standin:" + word in content for word in (b"contrary", b"slow", b"failing"))
+
+    def options(self) -> Terminable:
+        return SimpleNamespace(terminate=False)
+
+    def run(self, outputs: list[str], feed: Feed, options: Terminable | None = None) -> list[NDArray[Any]]:
+        self._runs += 1
+        if self._failing and self._runs > 1:
+            raise OpError("it fails")
+        rows = [b"".join(part.tobytes() for part in parts) for parts in zip(*(feed[spec.name] for spec in self._signature.inputs), strict=True)]
+        return [np.array([self._output(spec, row) for row in rows], DTYPES[spec.datatype]) for spec in self._signature.outputs]
+
+    def seconds(self, outputs: list[str], feed: Feed) -> float:
+        return RUN_S * (1 + self._slow)
+
+    def _output(self, spec: TensorSpec, row: bytes) -> NDArray[Any]:
+        shape = [abs(size) for size in spec.shape[1:]]
+        values = 1.0 + np.frombuffer(blake3(self._digest + row).digest(2 * prod(shape)), "<u2") / (1 << 23)
+        values[(blake3(row).digest()[0] + self._contrary) % len(values)] += 1 + self._contrary
+        return values.reshape(shape)

@@ -1,0 +1,64 @@
+"""A LocalFleet on the very files that `fogctl broker init` writes: TLS, certificates, access list, sealed jobs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import yaml
+from msgspec.structs import replace
+
+from fog_common.bus.base import BrokerConfig
+from fog_common.identity.roles import HolderKind
+from fog_common.ids import COORDINATOR
+from fog_common.system.ports import HOST, free_port
+from foglearn.fleet import broker_folder
+from foglearn.fleet.broker import Broker
+from foglearn.fleet.broker_folder import Member
+from foglearn.fleet.identities import Identities
+from foglearn.fleet.local_fleet import LocalFleet
+from foglearn.settings import Settings, settings
+
+
+class TlsFleet(LocalFleet):
+    """Options as of LocalFleet, without sites. The files are in `lan`."""
+
+    def __init__(self, folder: Path, agents: int, **options: Any) -> None:
+        super().__init__(folder, agents, **options | {"broker": "mosquitto"})
+        self.lan = folder / "lan"
+        self.identities: Identities = Identities(self.lan, self.fleet)
+        self.password_port = 0
+
+    @property
+    def broker_config(self) -> BrokerConfig:
+        """The operator's access."""
+        return self._settings.broker
+
+    def access(self, name: str, kind: HolderKind = "node") -> BrokerConfig:
+        """Access with a new certificate of that name."""
+        files = self.identities.of(name, kind)
+        return replace(self.broker_config, tls_cert=files.certificate, tls_key=files.key)
+
+    def password_access(self, user: str, password: str) -> BrokerConfig:
+        return replace(self.broker_config, port=self.password_port, tls_cert="", tls_key="", username=user, password=password)
+
+    @property
+    def _settings(self) -> Settings:
+        return settings(str(self.lan / Member("operator", "operator").file))
+
+    def _start_broker(self, kind: str, port: int = 0) -> Broker:
+        if not port:
+            port, self.password_port = free_port(), free_port()
+            nodes = [Member(node, "node", *place) for node, place in self.places().items()]
+            members = [Member(COORDINATOR, "coordinator"), Member("operator", "operator"), *nodes]
+            broker_folder.write(self.lan, f"{HOST}:{port}", self.fleet, members, password_port=self.password_port)
+        lines = (self.lan / "mosquitto.conf").read_text() + self._broker_lines
+        return Broker.start("mosquitto", port, lines, self.folder / "broker.log", listener=False, tls=True)
+
+    def _write(self, name: str, config: dict[str, Any]) -> Path:
+        identity = config["identity"]
+        if identity is not None:
+            config["broker"] = {"tls_ca": identity.ca, "tls_cert": identity.certificate, "tls_key": identity.key} | config["broker"]
+        if name == COORDINATOR:
+            config = yaml.safe_load((self.lan / broker_folder.COORDINATOR_FILE).read_text()) | config
+        return super()._write(name, config)

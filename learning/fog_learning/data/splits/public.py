@@ -1,0 +1,70 @@
+"""The public rows of a job (`data.public`): set aside from its data set, or read from files of their own."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from fog_learning.data import load_dataset, places
+from fog_learning.data.array_files.idx import load_idx
+from fog_learning.data.base import Columns, DataError, Dataset
+from fog_learning.data.random_streams import stream
+from fog_learning.data.requests.prediction_inputs import load_asked
+from fog_learning.data.train_test import visible
+
+if TYPE_CHECKING:
+    import numpy as np
+
+    Array = np.ndarray[Any, Any]
+
+
+def set_aside(dataset: Dataset, rows: int, train_limit: int | None, seed: int) -> Dataset:
+    """The set with so many training rows as `public_x`, and at most `train_limit` of the others. DataError if none would be left.
+
+    The public rows are the last of the shuffle whose first `Dataset.limited` takes, so that a job without them trains on the same rows.
+    """
+    count = len(dataset.train_y)
+    if rows >= count:
+        raise DataError(f"data.public.rows: data set {dataset.name} has {count} training examples, so {rows} leave none for the nodes; lower it")
+    public = dataset.train_x[stream("train_limit", seed).permutation(count)[-rows:]]
+    return replace(dataset.limited(min(train_limit or count, count - rows), None, seed), public_x=public)
+
+
+def with_named(dataset: Dataset, name: str, rows: int, paths: Mapping[str, str], env: Mapping[str, str], seed: int) -> Dataset:
+    """The set with so many rows of the data set `name` as `public_x`. DataError if they are missing, too few or of another shape."""
+    try:
+        public = _read(dataset, name, paths, env)
+    except DataError as error:
+        raise DataError(f"data.public.name: {error}") from None
+    if public.shape[1:] != dataset.input_shape:
+        raise DataError(f"data.public.name: the rows of {name} have shape {public.shape[1:]}, those of {dataset.name} {dataset.input_shape}")
+    if len(public) < rows:
+        raise DataError(f"data.public.rows: data set {name} has {len(public)} rows on this node, not {rows}; lower it")
+    return replace(dataset, public_x=public[stream("public", seed).permutation(len(public))[:rows]])
+
+
+def public_digest(rows: Array) -> str:
+    """16 hex digits, the same for equal values in equal order, whatever type they are stored in."""
+    import numpy as np
+
+    digest = hashlib.sha256()
+    for first in range(0, len(rows), 256):
+        digest.update(np.asarray(rows[first : first + 256], "<f8").tobytes())
+    return digest.hexdigest()[:16]
+
+
+def _read(dataset: Dataset, name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> Array:
+    """Files need no labels, apart from idx files; of those and of a built-in set the training rows are taken."""
+    try:
+        place = next((place for place in places(name, paths, env) if place.exists()), None)
+        if place is None:
+            return load_dataset(name, paths, env).train_x
+        if (idx := load_idx(name, place, Columns())) is not None:
+            return idx.train_x
+        if place.is_dir() and len(entries := visible(place)) == 1:
+            place = entries[0]
+    except OSError as error:
+        raise DataError(f"{error.filename or name} cannot be read: {error.strerror or error}") from None
+    return load_asked(place, Columns(features=dataset.features, image_input=dataset.image), dataset.input_shape).x

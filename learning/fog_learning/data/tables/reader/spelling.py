@@ -1,0 +1,77 @@
+"""What the text of one field means: a missing value, a boolean or a number."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from fog_learning.data.tables.reader.times import is_time
+
+_SHEET_ERRORS: Final = ("#div/0!", "#value!", "#ref!", "#num!", "#name?", "#null!", "#spill!", "#calc!", "#error!")
+_SHEET_ERRORS_ABROAD: Final = ("#wert!", "#bezug!", "#zahl!", "#valeur!", "#nombre!", "#valore!", "#valor!", "#¡valor!", "#¡div/0!", "#n/d")
+MARKS: Final = frozenset(["", "#n/a", "#na", "#nv", "n/a", "na", "<na>", "nan", "-nan", "nat", "null", "(null)", "?", "\\n", "unavailable"]).union(
+    _SHEET_ERRORS, _SHEET_ERRORS_ABROAD
+)
+MARKS_AMONG_VALUES: Final = MARKS | {"none", "nil", "unknown", "undefined", "missing", "n.a.", "-", "--", "---", "\u2013", "\u2014", "."}
+"""Some of these are good names of classes, so they stand for a missing value only among numbers, booleans and times."""
+BOOLEANS: Final = {"true": 1.0, "false": 0.0, "yes": 1.0, "no": 0.0, "on": 1.0, "off": 0.0}
+
+_WIDE: Final = str.maketrans("\u2212\uff0d\uff0b\uff0e", "--+.")
+"""The minus sign, and full-width signs; `float` knows the digits."""
+_SPACED: Final = re.compile(r"[+-]?\d{1,3}(?:[ \u00a0\u202f\u2009'\u2019]\d{3})+(?:[.,]\d*)?")
+_GROUPED: Final = {
+    ".": re.compile(r"[+-]?[1-9]\d{0,2}(?:,\d{2,3})*,\d{3}(?:\.\d*)?"),
+    ",": re.compile(r"[+-]?[1-9]\d{0,2}(?:\.\d{3})+(?:,\d*)?"),
+}
+_WITH_UNIT: Final = re.compile(r"[+-]?(?:[$€£¥] ?-?\d[\d.,]*|\d[\d.,]*\s?(?:[%$€£¥]|°.?)|\d+[.,]\d+\s?[^\W\d][\w/]{0,5})")
+
+
+def is_missing_word(text: str) -> bool:
+    """Whether a stripped text stands for no value in any column."""
+    return text.lower() in MARKS and text != "Na"  # sodium
+
+
+def is_missing(text: str) -> bool:
+    """Whether a stripped text stands for no value in a column of numbers, booleans or times."""
+    return text.lower() in MARKS_AMONG_VALUES
+
+
+def number(text: str, decimal: str) -> float | None:
+    """The number that a stripped text is with this decimal mark; None if it is none."""
+    if not text.isascii():
+        text = text.translate(_WIDE)
+    other = "," if decimal == "." else "."
+    if other in text:
+        if not _GROUPED[decimal].fullmatch(text):
+            return None
+        text = text.replace(other, "")
+    try:
+        return float(text.replace(",", "."))
+    except ValueError:
+        return float(re.sub(r"[^\d.+-]", "", text.replace(",", "."))) if _SPACED.fullmatch(text) else None
+
+
+def is_number(text: str) -> bool:
+    """With either decimal mark."""
+    return number(text, ".") is not None or number(text, ",") is not None
+
+
+def has_unit(text: str) -> bool:
+    """Whether a text is a measurement such as `12 %` or `1.5 bar`, which would be useless as a word."""
+    return _WITH_UNIT.fullmatch(text) is not None
+
+
+def is_value(text: str) -> bool:
+    """Whether a stripped text is a number, a boolean or a time."""
+    return is_number(text) or text.lower() in BOOLEANS or is_time(text)
+
+
+def shown_decimals(texts: Iterable[str]) -> set[str]:
+    """The decimal marks that these texts prove: `1,5` proves the comma, and `1,500` nothing."""
+    shown: set[str] = set()
+    for text in texts:
+        for mark, other in (".,", ",."):
+            if mark not in shown and mark in text and number(text, mark) is not None and number(text, other) is None:
+                shown.add(mark)
+    return shown

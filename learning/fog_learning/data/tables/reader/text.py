@@ -1,0 +1,101 @@
+"""The text of a file in blocks of whole lines, whatever its compression, encoding and line ends."""
+
+from __future__ import annotations
+
+import codecs
+import gzip
+import io
+import re
+import zlib
+from collections.abc import Generator
+from pathlib import Path
+from typing import IO, Final, cast
+
+from fog_common.disclosure import public
+from fog_learning.data.errors import UNREADABLE, DataError
+from fog_learning.data.tables.reader import source
+
+_BOMS: Final = (
+    (codecs.BOM_UTF8, "utf-8-sig"),
+    (codecs.BOM_UTF32_LE, "utf-32"),
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+)
+_WINDOWS: Final = {0xDC00 + byte: bytes([byte]).decode("cp1252", "ignore") or chr(byte) for byte in range(128, 256)}
+"""From what `surrogateescape` makes of a byte that is not UTF-8."""
+_OTHER_FORMATS: Final = {b"PK\x03\x04": "a workbook or a zip archive", b"PAR1\x15": "a Parquet file", b"\xd0\xcf\x11\xe0": "an old Excel workbook"}
+_NULS: Final = re.compile("\0+")
+
+
+def blocks(file: Path, encoding: str | None, size: int, notes: list[str]) -> Generator[tuple[int, str], None, None]:
+    """(number of the first line, about `size` characters). Lines end in \\n, except perhaps the last. A run of NUL comes as one."""
+    line, rest, total = 1, "", 0
+    try:
+        with _opened(file) as stream:
+            codec = _codec(file, stream.read(1024), encoding, notes)
+            stream.seek(0)
+            guessed = codec == "utf-8-sig" or (encoding is None and codec == "utf-8")
+            lines = io.TextIOWrapper(stream, codec, "surrogateescape" if guessed else "strict")
+            while more := lines.read(size):
+                total += len(more)
+                source.check_limit(file, total, source.MOST_BYTES, "bytes when it is unpacked")
+                text = rest + (_mended(more, notes) if guessed and not more.isascii() else more)
+                if "\0" in text:
+                    text = _NULS.sub("\0", text)
+                end = text.rfind("\n") + 1
+                source.check_limit(f"{file}, line {line}", text.find("\n") if end else len(text), source.MOST_LINE, "characters", "correct the line")
+                text, rest = text[:end], text[end:]
+                if text:
+                    yield line, text
+                    line += text.count("\n")
+            if rest:
+                yield line, rest
+    except UnicodeError as error:
+        why = getattr(error, "reason", error)
+        raise DataError(
+            f"{file} is not {codec} text in or after line {line} ({why}); set data.format.encoding, or save it as UTF-8",
+            "a file has another encoding than expected; set data.format.encoding, or save it as UTF-8",
+        ) from None
+    except (OSError, EOFError, zlib.error) as error:
+        raise DataError(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}", UNREADABLE) from None
+
+
+def _opened(file: Path) -> IO[bytes]:
+    with file.open("rb") as stream:
+        if stream.read(2) != b"\x1f\x8b":
+            return file.open("rb")
+    return cast("IO[bytes]", gzip.open(file))
+
+
+def _codec(file: Path, head: bytes, encoding: str | None, notes: list[str]) -> str:
+    if other := next((name for magic, name in _OTHER_FORMATS.items() if head.startswith(magic)), None):
+        raise DataError(
+            f"{file} is not text but {other}; give it the suffix of its format, or save it as CSV",
+            "a file is not text; give it the suffix of its format, or save it as CSV",
+        )
+    codec = next((name for bom, name in _BOMS if head.startswith(bom)), None)
+    if codec is None and encoding is not None:
+        try:
+            "".encode(encoding)
+        except (LookupError, ValueError):
+            raise DataError(public(f"data.format.encoding: {encoding!r} is not known; usual ones are utf-8, utf-16 and windows-1252")) from None
+        if codecs.lookup(encoding).name != "utf-16":
+            return encoding
+    if codec is None:
+        head = head.rstrip(b"\0")
+        even, odd = head[::2].count(0), head[1::2].count(0)
+        codec = "utf-8" if max(even, odd) <= len(head) / 4 or min(even, odd) > len(head) / 16 else "utf-16-be" if even > odd else "utf-16-le"
+    if not codec.startswith("utf-8"):
+        notes.append(f"the text is read as {codec[:6].upper()}")
+    return codec
+
+
+def _mended(text: str, notes: list[str]) -> str:
+    """The text with the bytes that are not UTF-8 read as Windows-1252."""
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        notes.append("the text is not UTF-8, and is read as Windows-1252 (data.format.encoding overrides this)")
+        return text.translate(_WINDOWS)
+    return text

@@ -1,0 +1,74 @@
+"""Centralized training (CC), the baseline of the other methods: the samples go up once, and one node trains on them.
+
+The job file must consent by `privacy: {share_samples: true}`, and the op `samples` asks the node as well. Every step takes each slot's
+batch of that step, as fedavg with local_steps: 1 and fcddt do, so all three see the same rows at the same step.
+
+| op         | runs on | inputs                          | numbers in         | outputs       | numbers out             |
+|------------|---------|---------------------------------|--------------------|---------------|-------------------------|
+| samples    | source  |                                 | slot               | samples       | examples                |
+| init       | center  |                                 | layers ('')        | weights       | bytes                   |
+| train_union| center  | weights, opt?, samples{slot} ...| round, steps       | weights, opt  | loss, examples          |
+| evaluate   | center  | weights                         | round              |               | metrics, loss, examples |
+
+metrics: those of the job's loss, e.g. accuracy. With federated evaluation the sources keep their held-out rows, and run `evaluate_local` on them.
+
+The nodes with data are trusted: false rows of one, or values that are not finite, spoil the model or end the job. Each speaks for its own slot only.
+
+A round is `round_steps` steps; at its end the center saves (the samples with it, once) and evaluates. A source that joins later is
+asked at once, and its samples count from the next round on; the samples of a source that leaves stay.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from fog_common.errors import ConfigError
+from fog_common.runtime.machine import Machine, Peer
+from fog_learning.core.method import LOSS, RATING, Method, Role, ledger_of
+from fog_learning.core.op_table import rows
+from fog_learning.job.sections import JobFile
+from fog_learning.protocols.evaluator.remote import ModelRated, RateModel
+from fog_learning.research.centralized.center import Center, SampleSource
+from fog_learning.research.centralized.costs import demands, traffic
+from fog_learning.research.centralized.messages import AskSamples, NoSamples, Plan, Samples
+
+
+def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
+    assert isinstance(plan, Plan)
+    if peer.role == "center":
+        return Center(plan=plan, ledger=ledger_of(job))
+    return SampleSource(slot=peer.slot)
+
+
+def check(job: JobFile, plan: Struct) -> None:
+    if job.privacy.share_samples is not True:
+        raise ConfigError("privacy.share_samples: centralized sends the nodes' samples away; that needs `privacy: {share_samples: true}`")
+
+
+METHOD = Method(
+    name="centralized",
+    title="Centralised training on all nodes' samples, as a baseline",
+    source="Qian and Barzegaran 2021 (the paper of decomposed training), section 5: CC",
+    plan=Plan,
+    roles=(
+        Role("source", SampleSource, bound="slot", talks_to=("center",)),
+        Role("center", Center, bound="free", stateful=True, insight=True, talks_to=("source",), casts_to=("source",)),
+    ),
+    messages=(AskSamples, Samples, NoSamples, RateModel, ModelRated),
+    ops=rows("samples", "init", "train_union", "evaluate", "evaluate_local"),
+    root="center",
+    build=build,
+    sections=("data", "train", "evaluation"),
+    headline=(RATING, LOSS),
+    check=check,
+    demands=demands,
+    traffic=traffic,
+    autoencoders=True,
+    side_heads=True,
+    refuses={
+        "learner": "trains on the samples of all nodes in one place, and a Learner never hands out its samples",
+        **dict.fromkeys(("server_optimizer", "strategy", "robust_rule"), "trains one model in one place, so there are no updates to combine"),
+        **dict.fromkeys(("sampling", "asynchrony"), "collects the samples once, and no node takes part in its rounds"),
+        "compression": "sends samples, which are no change of a common model that a codec could encode",
+    },
+)

@@ -1,0 +1,236 @@
+"""Federated distillation: nodes keep their models, which may differ, and exchange outputs.
+
+fd: Jeong et al. 2018, "Communication-efficient on-device machine learning", Algorithm 1. fedmd: Li and Wang 2019, "FedMD", with probabilities in
+place of class scores. dsfl: Itahara et al. 2021, "Distillation-based semi-supervised federated learning", section III.
+
+The protocol is that of `fog_learning.protocols.star`. A call brings a consensus in place of weights, and an update holds outputs (`ops.consensus`):
+
+| op                   | inputs               | numbers in                      | outputs      | numbers out             |
+|----------------------|----------------------|---------------------------------|--------------|-------------------------|
+| first_consensus      |                      |                                 | weights      |                         |
+| digest               | weights, own?        | slot, rows, digest_steps        | own          |                         |
+| evaluate(_local)     | weights              | slot                            |              | metrics, loss, examples |
+| revisit              | model, weights, own? | slot, round, steps, rows, gamma | weights, own | examples, loss          |
+| add_outputs          | sum?, add            | slot, rows, regression?         | sum          |                         |
+| next_consensus       | before, sum or add0… | rows, temperature, rule? …      | weights      |                         |
+
+A node's model of round r is the one that has digested the consensus of round r. It is rated with the next call, and the last one is its result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, Literal
+
+from msgspec import UNSET, Struct
+from msgspec.structs import asdict, replace
+
+from fog_common.errors import ConfigError
+from fog_common.runtime.machine import Machine, Peer, RoundRecord
+from fog_learning.core.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, role_bytes, value_bytes
+from fog_learning.core.costs.traffic import Count as Traffic
+from fog_learning.core.method import LOSS, RATING, Method, OwnKind, Role
+from fog_learning.core.op import Arguments, Work, combined, counted_steps
+from fog_learning.core.op_table import OPS, Op, rows
+from fog_learning.core.round_settings import StarSettings
+from fog_learning.job.checks import refuse_idle
+from fog_learning.job.ineffective_keys import Idle
+from fog_learning.job.sections import Count, JobFile, NotNegative, Positive
+from fog_learning.models import ModelSpec
+from fog_learning.protocols.star import descriptor as star
+from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update
+from fog_learning.protocols.star.trainer import UNDONE, TrainerOps
+from fog_learning.research.distill.machines import ConsensusServer, Student
+
+
+class DistillPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    variant: Literal["fd", "fedmd", "dsfl"] = "fd"
+    """With `fd`, the nodes exchange their mean output for each label. With `fedmd`, they exchange their outputs on examples from `data.public`, and
+    learn from the mean. `dsfl` is like `fedmd`, but sharpens the mean with `temperature`. A regression needs `fedmd`."""
+    local_steps: Count = 10
+    """The number of optimiser steps that a node takes on its own data in each round."""
+    gamma: NotNegative = 1.0
+    """For `fd`, the weight of the other nodes' mean output in the loss. With 0, each node trains alone."""
+    public_per_round: Count = 500
+    """For `fedmd` and `dsfl`, the number of public examples that are drawn for each round. It can be at most `data.public.rows`."""
+    distill_steps: Count = 10
+    """For `fedmd` and `dsfl`, the number of optimiser steps on the public examples in each round."""
+    temperature: Positive = 0.1
+    """For `dsfl`, the nodes learn from `softmax(mean / temperature)`. A lower value gives sharper targets."""
+
+    @property
+    def per_label(self) -> bool:
+        """The outputs are means for each label, and the job has no public rows."""
+        return self.variant == "fd"
+
+    def turn_rows(self, job: JobFile) -> int:
+        """Public rows of a round; 0 without any."""
+        return 0 if job.data.public is UNSET else min(self.public_per_round, job.data.public.rows)
+
+
+def digest_steps(numbers: Arguments) -> float:
+    return float(numbers["digest_steps"])
+
+
+def digest_flops(work: Work, numbers: Arguments) -> float:
+    return TRAIN * work.batch * digest_steps(numbers) + UPDATE_FLOPS * work.parameters
+
+
+def revisit_flops(work: Work, numbers: Arguments) -> float:
+    """Per label a node's rows count as those of its steps."""
+    steps = counted_steps(numbers)
+    return TRAIN * work.batch * steps + work.forward * (float(numbers["rows"]) or steps * work.batch_size)
+
+
+def consensus_flops(work: Work, numbers: Arguments) -> float:
+    """A row counts as a hundred outputs."""
+    return UPDATE_FLOPS * 100 * float(numbers.get("rows") or 10)
+
+
+def outputs_bytes(job: JobFile, plan: DistillPlan, spec: ModelSpec) -> int:
+    """Of an update, and of a consensus."""
+    return (plan.turn_rows(job) or spec.classes) * spec.classes * value_bytes(job)
+
+
+def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
+    """The only way to run the job. slots: number of trainers."""
+    assert isinstance(plan, DistillPlan)
+    batch, size = job.train.batch_size, outputs_bytes(job, plan, spec)
+    steps = plan.local_steps + (0 if plan.per_label else plan.distill_steps)
+    rated = test_examples / job.evaluation.every if job.evaluation.where == "central" else 0.0
+    flops = (TRAIN * spec.flops * batch + UPDATE_FLOPS * spec.parameters) * steps + spec.flops * ((plan.turn_rows(job) or steps * batch) + rated)
+    chosen = None if job.participation is None else job.participation.among(slots)
+    updates = chosen or slots
+    trainer = Phase("trainer", flops, 2, to="server", bytes=size, steps=steps * (len(spec.facts()) + 1) / STANDARD_BLOCKS, saves=1)
+    kept, values = 0 if job.averaging.streams else updates, size // value_bytes(job)
+    merging = UPDATE_FLOPS * values * updates + (combined(values, kept, job.averaging.rule) if kept else 0.0)
+    server = Phase("server", merging, updates + 1, to="trainer", bytes=size, cast=chosen is None, saves=1)
+    memory = {"trainer": role_bytes(job, spec, 6 + UNDONE, trains=True), "server": role_bytes(job, spec, 0, light=True) + (8 + 3 * kept) * size}
+    return (Demands(title="", cycle=(trainer, server), steps=steps, chosen=chosen, waits_for=job.stragglers.quorum, memory=memory),)
+
+
+def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Traffic:
+    """The papers count an update and a consensus for each node."""
+    assert isinstance(plan, DistillPlan)
+    size, updates = outputs_bytes(job, plan, spec), sum(record.updates for record in records)
+    return Traffic(plan.local_steps * len(records), size * (updates + (updates if job.participation else len(records))), 2.0 * size * updates)
+
+
+_OPS: Final = (
+    *(
+        Op(name=name, function=f"fog_learning.research.distill.ops.consensus:{name}", family="average", engine="plain", flops=consensus_flops)
+        for name in ("first_consensus", "add_outputs", "next_consensus")
+    ),
+    Op(
+        name="digest",
+        function="fog_learning.research.distill.ops.student:digest",
+        family="train",
+        flops=digest_flops,
+        steps=digest_steps,
+    ),
+    Op(
+        name="revisit",
+        function="fog_learning.research.distill.ops.student:revisit",
+        trial="fog_learning.research.distill.ops.student:try_revisit",
+        family="train",
+        flops=revisit_flops,
+        steps=counted_steps,
+    ),
+    replace(OPS["evaluate"], tells="rating"),
+    *rows("evaluate_local", "grant"),
+)
+
+
+def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
+    """To the star every rating is federated, since it comes from the nodes."""
+    assert isinstance(plan, DistillPlan)
+    where, turn_rows = job.evaluation.where, plan.turn_rows(job)
+    starred = job if where == "none" else replace(job, evaluation=replace(job.evaluation, where="federated"))
+    numbers: dict[str, Any] = {"rows": turn_rows, "gamma": plan.gamma, "digest_steps": 0 if plan.per_label else plan.distill_steps}
+    ops = TrainerOps("revisit", "evaluate" if where == "central" else "evaluate_local", numbers, keeps=True)
+    fields = asdict(star.build(starred, StarSettings(local_steps=plan.local_steps), peer, ops))
+    if peer.role == "server":
+        temperature = plan.temperature if plan.variant == "dsfl" else 0.0
+        return ConsensusServer(**fields, rows=turn_rows, temperature=temperature, regression=job.regression or UNSET)
+    return Student(**fields)
+
+
+def check(job: JobFile, plan: Struct) -> None:
+    assert isinstance(plan, DistillPlan)
+    if job.regression and plan.variant != "fedmd":
+        needs = "averages outputs for each class" if plan.per_label else "sharpens class probabilities"
+        raise ConfigError(f"method.variant: {plan.variant} {needs}, and a regression (loss: mse) has no classes; set variant: fedmd")
+    _check_variant(job, plan)
+    if job.averaging.rule == "clipped":
+        raise ConfigError(
+            "aggregation: clipped limits the distance from the round's weights, and method distill has no common weights; use median or trimmed_mean"
+        )
+    if plan.per_label and not job.averaging.streams:
+        raise ConfigError(
+            f"aggregation: with variant fd each node takes its own outputs out of the sum of all, which {job.averaging.rule} does not form; "
+            "use mean, or variant: fedmd"
+        )
+    if job.stragglers.late == "accept":
+        raise ConfigError("stragglers.late: outputs belong to their round; set late: drop, and a late node still keeps what it has learned")
+    if job.participation is not None and job.participation.rule.weighs:
+        raise ConfigError(f"participation.by: {job.participation.by} scales changes of weights, and distill sends none; choose another rule")
+    refuse_idle(job.evaluation, "evaluation", ("keep_best", "keep_every"), "distill has no common model to keep")
+    if job.data.local and job.evaluation.where == "central":
+        raise ConfigError("evaluation.where: nodes that own their data (data.local: true) have no common test part; use federated or none")
+
+
+def _check_variant(job: JobFile, plan: DistillPlan) -> None:
+    for unread in idle(job, plan):
+        refuse_idle(plan, "method", unread.keys, unread.why)
+    if plan.per_label:
+        refuse_idle(job.data, "data", ("public",), "only method.variant: fedmd or dsfl reads it")
+        return
+    if job.data.public is UNSET:
+        example = "{name: DATA_SET, rows: 1000}" if job.data.local else "{rows: 1000}"
+        raise ConfigError(f"data.public: variant {plan.variant} needs rows that all nodes have; set `data: {{public: {example}}}`, or variant: fd")
+
+
+def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
+    assert isinstance(plan, DistillPlan)
+    if plan.variant != "dsfl":
+        yield Idle("method", ("temperature",), f"only variant: dsfl reads it, this is {plan.variant}")
+    if plan.per_label:
+        yield Idle("method", ("public_per_round", "distill_steps"), "only the variants fedmd and dsfl read it")
+    else:
+        yield Idle("method", ("gamma",), f"only variant: fd reads it, this is {plan.variant}")
+
+
+def own(plan: Struct) -> OwnKind:
+    return "derived"
+
+
+_NO_MODEL: Final = "has no common model that a server could step: each round's consensus replaces the one before"
+METHOD = Method(
+    name="distill",
+    title="Federated distillation (FD, FedMD, DS-FL)",
+    source="Jeong et al. 2018, Algorithm 1; Li and Wang 2019; Itahara et al. 2021",
+    plan=DistillPlan,
+    roles=(replace(star.SERVER, machine=ConsensusServer, talks_to=("trainer",)), Role("trainer", Student, bound="slot", talks_to=("server",))),
+    messages=(RoundCall, Update, NoUpdate),
+    ops=_OPS,
+    root="server",
+    build=build,
+    sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation"),
+    rows=("public",),
+    headline=(RATING, LOSS),
+    check=check,
+    idle=idle,
+    demands=demands,
+    traffic=traffic,
+    gives_model=False,
+    own=own,
+    models_differ=True,
+    rates_at_slots=True,
+    refuses={
+        "learner": "needs a model's outputs on public examples and trains it towards other outputs, and a Learner offers neither",
+        "server_optimizer": _NO_MODEL,
+        "strategy": _NO_MODEL,
+        "asynchrony": "averages outputs on the examples of one round, and a stale update holds those on other examples or of an older consensus",
+        "compression": "sends outputs, which are no change of a common model that a codec could encode",
+    },
+)

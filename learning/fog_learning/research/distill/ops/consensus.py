@@ -1,0 +1,139 @@
+"""The consensus: what a server makes of the nodes' outputs, and what a node reads from it. Plain ops, without torch.
+
+An update is OUTPUTS (rows, classes): a distribution for each public row of the turn, or for each label, with zeros for a label that the node lacks.
+In a regression it holds the scaled predictions for each public row.
+A consensus has TURN, the number of rounds that have gone into it, and from turn 1 on OUTPUTS. Per label these are the sum of the updates, so
+that one cast serves all nodes, and SLOTS says whose updates are in it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+import numpy as np
+
+from fog_common.errors import OpError
+from fog_common.wire.control.slots import Slots
+from fog_learning.core.array_backend import ArrayBackend, OutputBackend
+from fog_learning.core.arrays import Array, Arrays, widened
+from fog_learning.core.backend import OpResult
+from fog_learning.core.op import Arguments
+from fog_learning.strategies import base
+from fog_learning.strategies.base import Strategy, Update, Updates
+from fog_learning.strategies.fedavg import COUNT, add_multiple
+from fog_learning.strategies.robust import combine
+
+OUTPUTS: Final = "outputs"
+TURN: Final = "turn"
+SLOTS: Final = "slots"
+"""uint8: Slots.bits."""
+ROUNDING: Final = 1e-4
+"""Largest distance of a distribution's sum from 1."""
+
+
+class Consensus(Strategy):
+    """The mean of the nodes' outputs on the public rows (FedMD), or with a temperature its softmax (DS-FL)."""
+
+    def __init__(self, temperature: float = 0.0) -> None:
+        self.temperature = temperature
+
+    def aggregate(self, weights: base.Arrays, updates: Updates, state: base.Arrays) -> base.Arrays:
+        mean = updates.mean()[OUTPUTS]
+        if self.temperature:
+            mean = np.exp((mean - mean.max(1, keepdims=True)) / self.temperature)
+            mean /= mean.sum(1, keepdims=True)
+        return {OUTPUTS: mean}
+
+
+def first_consensus(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """weights: the consensus of turn 0, which teaches nothing."""
+    return {"weights": Arrays({TURN: np.zeros((), np.int64)})}, {}
+
+
+def add_outputs(backend: OutputBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """sum += add, in place; sum None: a new one. Each node counts once, however many rows it has.
+
+    slot: of the sender. rows: of an update; 0: one for each label. regression: present if the outputs are any numbers.
+    OpError if `add` is not such an update: the sum is unchanged then.
+    """
+    slot, outputs, total = int(numbers["slot"]), _outputs_of(backend, inputs["add"], numbers), inputs.get("sum")
+    total = Arrays({OUTPUTS: np.zeros(outputs.shape), COUNT: np.zeros(()), SLOTS: np.zeros(0, np.uint8)}) if total is None else total.own()
+    add_multiple(total[OUTPUTS], outputs, 1.0)
+    total[COUNT] += 1.0
+    slots = np.pad(total[SLOTS], (0, max(0, slot // 8 + 1 - len(total[SLOTS]))))
+    slots[slot // 8] |= 1 << slot % 8
+    return {"sum": Arrays({**total, SLOTS: slots})}, {}
+
+
+def _outputs_of(backend: OutputBackend, update: Mapping[str, Array], numbers: Arguments) -> Array:
+    rows, regression = int(numbers["rows"]), "regression" in numbers
+    if set(update) != {OUTPUTS}:
+        raise OpError(f"it holds other tensors than {OUTPUTS!r}")
+    outputs = checked(update[OUTPUTS], (rows or backend.outputs, backend.outputs), backend.dtype_of(OUTPUTS), regression)
+    if not regression and not ((abs((sums := widened(outputs).sum(1)) - 1.0) <= ROUNDING) | ((sums == 0.0) & (not rows))).all():
+        raise OpError("a row of its outputs does not add up to 1")
+    return outputs
+
+
+def next_consensus(backend: OutputBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """weights: the consensus after `before`, made of `sum`; or with a `rule` of add0, add1 …, with the numbers of the op `combine`.
+
+    rows, regression: as of `add_outputs`. temperature: 0 for the plain mean. OpError without an update.
+    """
+    total, temperature, gives = inputs.get("sum"), float(numbers["temperature"]), dict[str, float]()
+    if "rule" in numbers:
+        total, gives = _robust(backend, task, inputs, numbers)
+    if total is None:
+        raise OpError("no outputs to average; the method should have kept the round open")
+    if int(numbers["rows"]):
+        updates = Updates(mean=Update({OUTPUTS: total[OUTPUTS] / float(total[COUNT])}), count=int(total[COUNT]))
+        made = Consensus(temperature).aggregate(inputs["before"], updates, {})
+    else:  # each node makes its own mean of the sum, by `others_mean`
+        made = {OUTPUTS: total[OUTPUTS], SLOTS: total[SLOTS].copy()}
+    turn = np.array(int(inputs["before"][TURN]) + 1, np.int64)
+    return {"weights": Arrays({TURN: turn, **made, OUTPUTS: made[OUTPUTS].astype(backend.dtype_of(OUTPUTS))})}, gives
+
+
+def _robust(backend: OutputBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> tuple[Arrays, dict[str, float]]:
+    """(the rule's result as a sum of one update, the numbers of `combine`). A median of distributions is none, so its rows are normalised."""
+    valid = {}
+    for name in inputs.keys() - {"before"}:
+        with suppress(OpError):
+            valid[name] = Arrays({OUTPUTS: widened(_outputs_of(backend, inputs[name], numbers))})
+    made, gives = combine(backend, task, {"like": Arrays({OUTPUTS: np.zeros((int(numbers["rows"]), backend.outputs))}), **valid}, numbers)
+    outputs = made["weights"][OUTPUTS]
+    if "regression" not in numbers:
+        outputs = np.where(outputs.any(1, keepdims=True), outputs, 1.0)
+        outputs /= outputs.sum(1, keepdims=True)
+    return Arrays({OUTPUTS: outputs, COUNT: np.ones(())}), {"median": gives["median"]}
+
+
+def checked(outputs: Array | None, shape: tuple[int, int], dtype: np.dtype[Any], regression: bool = False) -> Array:
+    """Another node's outputs. OpError unless they have this form, and are finite; probabilities must not be negative."""
+    if outputs is None or outputs.shape != shape or outputs.dtype != dtype:
+        found = "missing" if outputs is None else f"{outputs.dtype} {outputs.shape}"
+        raise OpError(f"its outputs are {found[:80]}, those of the job {dtype} {shape}")
+    if not (np.isfinite(outputs) & (regression | (outputs >= 0))).all():
+        raise OpError(f"its outputs hold {'NaN or infinity' if regression else 'NaN, infinity or a negative number'}")
+    return outputs
+
+
+def turn_of(consensus: Mapping[str, Array]) -> int:
+    """OpError for a value that is not a consensus."""
+    turn = consensus.get(TURN)
+    if turn is None or turn.shape or turn.dtype != np.int64 or turn < 0:
+        raise OpError("the server sent something other than a consensus")
+    return int(turn)
+
+
+def others_mean(consensus: Mapping[str, Array], slot: int, told: Array | None) -> Array:
+    """float64 (labels, classes): for each label the mean output of the other nodes that have it; zeros if there is none.
+
+    consensus: per label, checked. told: the slot's update for it; None if the node has none, or has lost it.
+    """
+    counted = SLOTS in consensus and Slots.in_bits(slot, consensus[SLOTS].tobytes())
+    others = np.maximum(widened(consensus[OUTPUTS]) - (widened(told) if counted and told is not None else 0.0), 0.0)
+    nodes = others.sum(1, keepdims=True)  # each distribution adds 1
+    return np.where(nodes > 0.5, others / np.maximum(nodes, 0.5), 0.0)

@@ -1,0 +1,65 @@
+"""The environment `blocks`: links that compete for resource blocks.
+
+In each step Poisson(`load`) requests reach a link's queue, and the link has a new Rayleigh gain g in each block. Action 0 is silence, action b
+sends in block b. A link that is alone in its block serves up to floor(log2(1 + snr * g)) requests; links in one block collide and serve none.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from fog_learning.core.arrays import Array
+from fog_learning.research.environments.base import Observed, Stepped
+from fog_learning.research.environments.settings import BlocksSettings
+
+
+class CompetingLinks:
+    """A link sees its gain in each block, its queue as a share of `queue`, and whether its last step served requests or collided.
+
+    A reward is a number of requests divided by the mean number that reaches all links in a step.
+    """
+
+    def __init__(self, settings: BlocksSettings, agents: int) -> None:
+        self._settings, self.spaces = settings, settings.spaces(agents)
+
+    def reset(self, seeds: Sequence[int]) -> Observed:
+        settings, shape = self._settings, (self._settings.steps + 1, len(seeds), self.spaces.agents)
+        self._gains, self._arrivals = np.empty((*shape, settings.blocks), np.float32), np.empty(shape, np.int64)
+        for copy, seed in enumerate(seeds):
+            for link in range(self.spaces.agents):
+                stream = np.random.default_rng([seed, link])
+                self._gains[:, copy, link] = stream.exponential(size=(shape[0], settings.blocks))
+                self._arrivals[:, copy, link] = stream.poisson(settings.load, shape[0])
+        self._step, self._queues = 0, np.zeros(shape[1:], np.int64)
+        nothing = np.zeros(shape[1:], bool)
+        return self._begin_step(nothing, nothing)
+
+    def step(self, actions: Array) -> Stepped:
+        settings, asked = self._settings, self._arrivals[self._step].sum(1)
+        sending = np.where(self._queues > 0, actions, 0)
+        gains = np.take_along_axis(self._gains[self._step], np.maximum(sending - 1, 0)[..., None], 2)[..., 0]
+        capacity = np.log2(1 + 10 ** (settings.snr_db / 10) * gains.astype(np.float64)).astype(np.int64)
+        alone = np.minimum(capacity, self._queues) * (sending > 0)
+        collided = (sending > 0) & ((sending[:, :, None] == sending[:, None, :]).sum(2) > 1)
+        served = alone * ~collided
+        self._queues -= served
+        self._step += 1
+        unit = settings.load * self.spaces.agents
+        return Stepped(
+            self._begin_step(served > 0, collided),
+            team=(served.sum(1) / unit).astype(np.float32),
+            own=(alone / unit).astype(np.float32),
+            split=(served / unit).astype(np.float32),
+            terminated=np.zeros(len(actions), bool),
+            truncated=np.full(len(actions), self._step >= settings.steps),
+            served=served.sum(1).astype(np.float32),
+            asked=asked.astype(np.float32),
+        )
+
+    def _begin_step(self, served: Array, collided: Array) -> Observed:
+        self._queues = np.minimum(self._queues + self._arrivals[self._step], self._settings.queue)
+        facts = np.stack([self._queues / self._settings.queue, served, collided], 2)
+        seen = np.concatenate([self._gains[self._step], facts], 2, dtype=np.float32)
+        return Observed(seen, seen.reshape(len(seen), -1))

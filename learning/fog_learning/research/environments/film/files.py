@@ -1,0 +1,30 @@
+"""The file of an animation, in the format that its name tells."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from pathlib import Path
+
+from fog_common.errors import ConfigError
+from fog_learning.research.environments.film.flight import FlightRecord
+from fog_learning.research.environments.film.svg import flight_svg
+
+
+def check_format(suffix: str) -> None:
+    """ConfigError unless an animation can be written here to a file with this suffix."""
+    if suffix not in (".svg", ".gif"):
+        raise ConfigError(f"an animation is a .svg or a .gif file, not {suffix or 'one without a suffix'}")
+    if suffix == ".gif" and find_spec("PIL") is None:
+        raise ConfigError("a GIF needs pillow: pip install pillow; an SVG needs nothing")
+
+
+def write_flight(flight: FlightRecord, title: str, file: Path) -> Path:
+    """Returns the file. ConfigError as of `check_format`, OSError as of a write."""
+    check_format(file.suffix)
+    if file.suffix == ".svg":
+        file.write_text(flight_svg(flight, title), encoding="utf-8")
+    else:
+        from fog_learning.research.environments.film.gif import flight_gif
+
+        file.write_bytes(flight_gif(flight, title))
+    return file

@@ -1,0 +1,214 @@
+"""The plan of fcddt and the messages between its tasks (protocol: fog_learning.research.fcddt.method)."""
+
+from __future__ import annotations
+
+import math
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+from fog_common.errors import ConfigError
+from fog_common.runtime.machine import Numbers, Ref
+from fog_common.wire.types import AnyFloat, Round, Text, Whole, Word
+from fog_learning.core.costs.cut_codecs import CutCodec
+from fog_learning.job.sections import Count
+
+MICRO_BATCH_BYTES: Final = 512 * 1024
+"""Least bytes of activations in a micro-batch: sending fewer early gains less than a further op costs."""
+MICRO_BATCHES: Final = 4
+"""Most micro-batches of a step."""
+
+
+class Plan(Struct, frozen=True, forbid_unknown_fields=True):
+    cut: int | str = 1
+    """Where the model is cut into the front, which runs on the nodes, and the trunk. Give the number of blocks in the front, or the name of its last
+    block. With `auto`, placement chooses the cut from the speeds of nodes and links."""
+    backward: Literal["cut_gradient", "frozen_front"] = "cut_gradient"
+    """With `cut_gradient`, the trunk sends back the gradient at the cut, and the whole model is trained. With `frozen_front`, only the trunk is
+    trained, and no gradients are sent back."""
+    round_steps: Count = 20
+    """The number of steps in a round. After each round, the trunk writes a checkpoint and evaluates the model."""
+    sync_every: Count = 1
+    """The number of steps between averages of the nodes' fronts. It must divide `round_steps`. With 1, training is equivalent to training the uncut
+    model. Larger values send less, but let the fronts drift apart."""
+    u_shaped: bool = False
+    """If `true`, the last `tail` blocks and the loss also run on the nodes, so that the labels are not sent. The gradients can still reveal them."""
+    tail: Count = 1
+    """With `u_shaped`, the number of blocks at the end of the model that run on the nodes."""
+    straggler_rate: Annotated[float, Meta(ge=0, lt=1)] = 0.0
+    """The fraction of the live nodes that a step need not wait for. If the nodes' data differs, a value above 0 biases the model towards the fast
+    nodes."""
+    wire: CutCodec = "float32"
+    """The codec for activations and their gradients. `float32` sends them exactly, in the job's `train.dtype`. `float16`, `int8` and codecs such as
+    `{quantize: 4}` or `{topk: 0.1}` send fewer bytes, but lose precision."""
+
+    @property
+    def frozen(self) -> bool:
+        return self.backward == "frozen_front"
+
+    @property
+    def own(self) -> bool:
+        """Whether the nodes take steps of their own between syncs."""
+        return self.sync_every > 1 and not self.frozen
+
+    @property
+    def pipelines(self) -> bool:
+        """Whether some fronts may get their gradient while the trunk computes that of others."""
+        return not self.frozen and not self.u_shaped
+
+    def micro_batches(self, fronts: int, size_bytes: float) -> int:
+        """Number of ops among which the trunk divides the fronts of a step. size_bytes: of all their rows."""
+        return max(1, min(fronts, MICRO_BATCHES, int(size_bytes // MICRO_BATCH_BYTES))) if self.pipelines else 1
+
+    def is_sync(self, step: int) -> bool:
+        return step % self.sync_every == 0
+
+    def chosen(self, live: int) -> int:
+        """Number of the `live` fronts that make up a step."""
+        return max(1, math.ceil((1.0 - self.straggler_rate) * live - 1e-9))
+
+
+def cut_at(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, int]:
+    """(first block of the trunk, first block of the tail or the number of blocks). ConfigError for an impossible cut."""
+    names, end = ", ".join(blocks), len(blocks) - (plan.tail if plan.u_shaped else 0)
+    if len(blocks) < 2:
+        raise ConfigError(f"method.cut: the model has one block with weights ({names}), and a cut needs two; choose a method that trains it uncut")
+    if isinstance(plan.cut, str):
+        if plan.cut not in blocks:
+            raise ConfigError(f"method.cut: the model has no block {plan.cut!r}; it has {names}")
+        first = blocks.index(plan.cut) + 1
+    else:
+        first = plan.cut
+    if not 1 <= first < len(blocks):
+        side = "nodes" if first >= len(blocks) else "trunk"
+        raise ConfigError(
+            f"method.cut: {plan.cut!r} puts every block on the {side}; the model has {len(blocks)} blocks ({names}), cut 1 to {len(blocks) - 1}"
+        )
+    if first >= end:
+        raise ConfigError(
+            f"method.tail: {plan.tail} blocks after the cut at {plan.cut!r} leave the trunk none; the model has {len(blocks)} ({names})"
+        )
+    return first, end
+
+
+# -- messages. life: the trunk instance; (number, attempt): the step and how often it was begun ------------------------------
+
+
+class Step(Struct, frozen=True, tag="Step"):
+    """Trunk -> fronts: forward steps number..until with these weights."""
+
+    life: Word
+    number: Round
+    attempt: Whole
+    local: Ref
+    until: Round
+
+
+class Go(Struct, frozen=True, tag="Go"):
+    """Trunk -> fronts: forward steps number..until with the weights of the last Step."""
+
+    life: Word
+    number: Round
+    attempt: Whole
+    until: Round
+
+
+class FrontRows(Struct, frozen=True, tag="Rows"):
+    """Front -> trunk: activations at the cut, and labels unless u_shaped, of the front's batch."""
+
+    life: Word
+    number: Round
+    attempt: Whole
+    slot: Whole
+    rows: Ref
+    examples: Whole
+
+
+class Features(Struct, frozen=True, tag="Features"):
+    """Trunk -> front (u_shaped): the trunk's output for the front's rows. total: rows of all fronts in this step."""
+
+    life: Word
+    number: Round
+    attempt: Whole
+    features: Ref
+    total: Whole
+
+
+class Heads(Struct, frozen=True, tag="Heads"):
+    """Front -> trunk (u_shaped): dl/dfeatures, and this front's part of the loss."""
+
+    life: Word
+    number: Round
+    attempt: Whole
+    slot: Whole
+    heads: Ref
+    loss: AnyFloat
+
+
+class Cut(Struct, frozen=True, tag="Cut"):
+    """Trunk -> front: dl/dz of the front's rows (None: they came too late). next: the step that the front begins by itself; 0: wait for Step."""
+
+    life: Word
+    number: Round
+    attempt: Whole
+    cut: Ref | None
+    next: Round = 0
+
+
+class Local(Struct, frozen=True, tag="Local"):
+    """Front -> trunk: its gradient (sync_every 1), or its weights and their examples since the last sync."""
+
+    life: Word
+    number: Round
+    attempt: Whole
+    slot: Whole
+    local: Ref
+    examples: Whole
+
+
+class NoStep(Struct, frozen=True, tag="Trouble"):
+    """Front -> trunk: the front cannot do this step. why: the reason, for a person."""
+
+    life: Word
+    number: Round
+    attempt: Whole
+    slot: Whole
+    why: Text
+
+
+# -- federated evaluation (fog_learning.research.fcddt.evaluation) --------------------------
+
+
+class Evaluate(Struct, frozen=True, tag="Evaluate"):
+    """Trunk -> fronts: evaluate the model on the held-out rows, with these weights on the node."""
+
+    life: Word
+    attempt: Whole
+    local: Ref
+
+
+class HeldRows(Struct, frozen=True, tag="HeldRows"):
+    """Front -> trunk: activations at the cut of one batch of held-out rows. batch: its number, from 0."""
+
+    life: Word
+    attempt: Whole
+    batch: Whole
+    rows: Ref
+
+
+class HeldOutputs(Struct, frozen=True, tag="HeldOutputs"):
+    """Trunk -> front: the trunk's outputs for that batch."""
+
+    life: Word
+    attempt: Whole
+    batch: Whole
+    features: Ref
+
+
+class Evaluated(Struct, frozen=True, tag="Evaluated"):
+    """Front -> trunk. part: as in `core.evaluation_sums`; why: the reason if the evaluation failed."""
+
+    life: Word
+    attempt: Whole
+    part: Numbers = {}
+    why: Text = ""

@@ -1,0 +1,76 @@
+"""Flexible parallel learning, FPL: several sources see the same examples, a junction layer learns what each is worth.
+
+The protocol and its ops are those of `fog_learning.research.vertical`. The junction layer is fully connected, from the features of all sources to the input
+of the next block. Features of a source that takes no part count as 0.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from fog_common.compat.backports import Self
+from fog_learning.core.method import LOSS, RATING, Method, Segments
+from fog_learning.research.vertical.costs import demands, joining, traffic
+from fog_learning.research.vertical.settings import MESSAGES, REFUSES, JointSettings, build, check, cut, idle, ops, preflight, roles, shapes
+
+
+class JunctionLayer(Struct, frozen=True, forbid_unknown_fields=True):
+    before: int | str = -1
+    """The block that follows the junction layer, by name or by number from 0. `-1` is the last block. With `auto`, placement chooses the block from
+    the speeds of nodes and links."""
+    init: Literal["average", "random", "first"] = "average"
+    """The layer's initial weights. With `average`, it starts by averaging the sources' features, and with `first` by passing on those of the first
+    source. `random` initialises it like any fully connected layer."""
+
+
+class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    junction: JunctionLayer = JunctionLayer()
+    """The junction layer, which joins the sources' features: its position (`before`) and its initial weights (`init`)."""
+    share_branches_every: Annotated[int, Meta(ge=0)] = 0
+    """Averages the parameters of the sources' branches at intervals of this many steps. With 0, each source keeps its own."""
+
+    @property
+    def start(self) -> int | str:
+        return self.junction.before
+
+    @property
+    def start_key(self) -> str:
+        return "junction.before"
+
+    def starting(self, block: int) -> Self:
+        return replace(self, junction=replace(self.junction, before=block))
+
+    @property
+    def averages_every(self) -> int:
+        return self.share_branches_every
+
+    @property
+    def init(self) -> str:
+        return self.junction.init
+
+
+METHOD = Method(
+    name="fpl",
+    title="Flexible parallel learning: branches on the sources, joined by a junction layer",
+    source="Malandrino and Chiasserini 2021, Flexible Parallel Learning in Edge Scenarios, section II",
+    plan=Plan,
+    roles=roles(),
+    messages=MESSAGES,
+    ops=ops("split_mean", "resize_junction"),
+    root="junction",
+    build=build,
+    sections=("data", "train", "evaluation"),
+    headline=(RATING, LOSS),
+    check=check,
+    idle=idle,
+    preflight=preflight,
+    demands=demands,
+    traffic=traffic,
+    segments=Segments("junction.before", cut, joining, shapes),
+    lockstep=True,
+    branches=True,
+    refuses=REFUSES,
+)

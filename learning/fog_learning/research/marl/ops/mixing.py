@@ -1,0 +1,68 @@
+"""The mixing network of QMIX (Rashid et al. 2018, section 4): the team's value, monotone in each agent's.
+
+    Q = elu(q |W1(s)| + b1(s)) · |w2(s)| + V(s)
+
+s is the global state. W1, b1 and w2 are linear in it, and V has one hidden layer. B rows, n agents, S values of a state, H hidden units.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn.functional import elu, linear
+
+from fog_learning.core.backend import OpResult
+from fog_learning.core.op import Arguments
+from fog_learning.core.torch_weights import Weights
+from fog_learning.data.random_streams import stream
+from fog_learning.research.marl.ops.payloads import unpacked
+from fog_learning.research.marl.ops.practice import Practice
+from fog_learning.research.marl.plan import team_plan
+from fog_learning.training.backends.tensors import TensorBackend
+
+
+def first_mixer(seed: int, agents: int, state: int, width: int, dtype: torch.dtype) -> Weights:
+    """The first weights of the hypernetworks, uniform within ±1/√inputs as those of torch's linear layers."""
+    layers = {"w1": (agents * width, state), "b1": (width, state), "w2": (width, state), "v1": (width, state), "v2": (1, width)}
+    random, weights = stream("mixer", seed), Weights()
+    for name, (outputs, inputs) in layers.items():
+        for part, shape in (("weight", (outputs, inputs)), ("bias", (outputs,))):
+            weights[f"{name}.{part}"] = torch.from_numpy(random.uniform(-1, 1, shape) / inputs**0.5).to(dtype)
+    return weights
+
+
+def team_value(weights: Mapping[str, Tensor], values: Tensor, state: Tensor) -> Tensor:
+    """(B,) of the agents' values (B, n) and the state (B, S)."""
+
+    def layer(name: str, x: Tensor = state) -> Tensor:
+        return linear(x, weights[f"{name}.weight"], weights[f"{name}.bias"])
+
+    hidden = elu((values[:, :, None] * layer("w1").abs().view(*values.shape, -1)).sum(1) + layer("b1"))
+    return (hidden * layer("w2").abs()).sum(1) + layer("v2", layer("v1").relu())[:, 0]
+
+
+def mix(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """One update of the mixer, in place. `index` 0 begins the `practice` of a round (Practice), without `weights` from the first ones.
+
+    argument: each slot's q and max q', (2, B). result: each slot's dloss/dq, (B,). loss: the mean squared error of the batch.
+    """
+    practice: Practice = inputs["practice"] if numbers["index"] else _begin(backend, inputs, numbers)
+    train = practice.train
+    told = [unpacked(content, train.dtype, (2, train.batch_size), f"the values of agent-{slot}") for slot, content in enumerate(inputs["argument"])]
+    chosen, best = torch.from_numpy(np.stack(told, axis=2))
+    state, following, _, rewards, discounts = practice.batch()
+    wanted = rewards + discounts * team_value(practice.target, best, following)
+    loss = (wanted - team_value(practice.trained, chosen.requires_grad_(), state)).square().mean()
+    slopes, *gradients = torch.autograd.grad(loss, [chosen, *practice.trained.values()])
+    practice.step(gradients)
+    return {**practice.outputs, "result": tuple(own.tobytes() for own in slopes.numpy().T)}, {"loss": loss.item()}
+
+
+def _begin(backend: TensorBackend, inputs: dict[str, Any], numbers: Arguments) -> Practice:
+    plan = team_plan(backend.job)
+    weights = inputs.get("weights") or first_mixer(backend.job.seed, plan.agents, inputs["replay"].width, plan.mixer_width, backend.dtype)
+    return Practice(backend, {**inputs, "weights": weights}, numbers)

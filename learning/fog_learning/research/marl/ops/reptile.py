@@ -1,0 +1,24 @@
+"""The outer step of Reptile (Nichol et al. 2018, algorithm 1). It is of first order: no gradient passes through a trial's updates. Imports no torch."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from fog_learning.core.array_backend import JobBackend
+from fog_learning.core.arrays import Array, Arrays
+from fog_learning.core.backend import OpResult
+from fog_learning.core.op import Arguments
+from fog_learning.research.marl.plan import team_plan
+
+
+def move_start(backend: JobBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
+    """start: `start` + step · (`weights` − `start`), frozen, so that the next trial updates a copy. Counters and masks stay as they are."""
+    meta, weights = team_plan(backend.job).meta, inputs["weights"]
+    assert meta is not None
+
+    def moved(start: Array, end: Array) -> Array:
+        return np.where(start == end, start, start + meta.step * (end - start)) if start.dtype.kind == "f" else start
+
+    return {"start": Arrays({name: moved(array, weights[name]) for name, array in inputs["start"].items()}, frozen=True)}, {}

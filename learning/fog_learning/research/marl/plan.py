@@ -1,0 +1,132 @@
+"""The `method` section of a team that learns to act. Imports no numpy."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from fog_common.ids import Id
+from fog_common.wire.types import Ratio
+from fog_learning.job.sections import JobFile
+from fog_learning.research.environments.settings import EnvironmentSettings, joint
+from fog_learning.research.environments.spaces import Spaces
+from fog_learning.research.environments.uav_settings import UavSettings
+
+MOST_AGENTS: Final = 256
+MOST_COPIES: Final = 1024
+
+
+class Exploring(Struct, frozen=True, forbid_unknown_fields=True):
+    """The chance of a random action (epsilon), which falls linearly."""
+
+    first: Ratio = 1.0
+    """The probability of a random action at the start."""
+    last: Ratio = 0.05
+    """The probability of a random action once it has stopped falling."""
+    over: Annotated[float, Meta(gt=0, le=1)] = 0.5
+    """The fraction of the rounds after which the probability reaches `last`."""
+
+    def chance(self, number: int, rounds: int) -> float:
+        """In the round with this number, from 1."""
+        return self.first + (self.last - self.first) * min(1.0, (number - 1) / (self.over * rounds))
+
+
+class MetaLearning(Struct, frozen=True, forbid_unknown_fields=True):
+    """Reptile (Nichol et al. 2018). A trial learns one layout from the start weights, as a job of its own would; then the start moves."""
+
+    rounds: Annotated[int, Meta(ge=2)]
+    """The number of rounds in a trial, of which the first only collects experience. `train.rounds` must be a multiple of it."""
+    step: Annotated[float, Meta(gt=0, le=1)] = 0.1
+    """The fraction of the distance to a trial's final weights by which the initial weights move."""
+
+
+class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    environment: EnvironmentSettings
+    """The environment in which the agents act. Its `name` is `uav`, `blocks`, `gymnasium`, `pettingzoo` or `own`, and its other keys depend on that
+    name."""
+    agents: Annotated[int, Meta(ge=1, le=MOST_AGENTS)]
+    """The number of agents in the environment. Each runs on its own node, except that with `mix: single` one node acts for all."""
+    mix: Literal["single", "independent", "team", "vdn", "qmix"] = "vdn"
+    """How the agents learn. With `single`, one network chooses the joint action. With `independent`, each agent learns from its own reward, and with
+    `team` each learns separately from the team's reward. With `vdn`, the team's value is the sum of the agents' values. With `qmix`, it is a learned
+    monotonic function of their values that depends on the global state."""
+    reward: Literal["own", "split"] = "own"
+    """For `mix: independent`, an agent's reward. `own` is what it would earn alone, and `split` is its share of the team's reward."""
+    episodes: Annotated[int, Meta(ge=1, le=MOST_COPIES)] = 8
+    """The number of episodes in each round in which the agents explore. They are played in parallel."""
+    rated_episodes: Annotated[int, Meta(ge=1, le=MOST_COPIES)] = 16
+    """The number of evaluation episodes in each round, which give the reported return. They have no exploration, use the same seeds in every round,
+    and are not used for learning."""
+    updates: Annotated[int, Meta(ge=1, le=10_000)] = 50
+    """The number of optimiser steps in a round, taken before its episodes. There are none while the replay buffer holds less than a batch, as in the
+    first round."""
+    discount: Ratio = 0.95
+    """The discount factor for future rewards."""
+    target_every: Annotated[int, Meta(ge=1)] = 100
+    """The number of optimiser steps between refreshes of the target network."""
+    replay: Annotated[int, Meta(ge=1, le=100_000_000)] = 20_000
+    """The size of the replay buffer: batches are drawn from this many of the newest transitions."""
+    explore: Exploring = Exploring()
+    """The probability of a random action (epsilon), which falls linearly from `first` to `last`."""
+    share: bool = False
+    """If `true`, the agents' networks are averaged after each round's optimiser steps, and the job's result is that one network."""
+    mixer_width: Annotated[int, Meta(ge=1, le=4096)] = 32
+    """For `qmix`, the number of hidden units in the mixing network."""
+    layouts: Annotated[int, Meta(ge=1, le=1_000_000)] = 1
+    """For the `uav` environment, the number of layouts to cycle through, starting at `environment.layout`. Each is used for one round, or with `meta`
+    for one trial."""
+    meta: MetaLearning | None = None
+    """Turns on meta-learning with Reptile (Nichol et al. 2018), so that the job's result is a set of initial weights for learning other layouts. Each
+    trial learns one layout from the initial weights, which then move towards the trial's result."""
+    starts: Annotated[tuple[Id, ...], Meta(max_length=MOST_AGENTS)] = ()
+    """The name of each agent's initial weights, in slot order, instead of one `model.weights` for all. Every node needs all of these files."""
+
+    @property
+    def joint(self) -> bool:
+        """One network acts for all agents."""
+        return self.mix == "single"
+
+    @property
+    def slots(self) -> int:
+        return 1 if self.joint else self.agents
+
+    @property
+    def coupled(self) -> bool:
+        """Each update passes the mixer."""
+        return self.mix in ("vdn", "qmix")
+
+    @property
+    def copies(self) -> int:
+        """Episodes that are played side by side, the exploring ones first."""
+        return self.episodes + self.rated_episodes
+
+    @property
+    def trial_rounds(self) -> int:
+        """0 without `meta`."""
+        return self.meta.rounds if self.meta else 0
+
+    def chance(self, number: int, rounds: int) -> float:
+        """Of a random action in the round with this number, from 1, of the job's `rounds`. Each trial explores anew."""
+        rounds = self.trial_rounds or rounds
+        return self.explore.chance((number - 1) % rounds + 1, rounds)
+
+    def environment_in(self, number: int) -> EnvironmentSettings:
+        """With the layout of the round with this number, from 1."""
+        if not isinstance(self.environment, UavSettings):
+            return self.environment
+        return replace(self.environment, layout=self.environment.layout + (number - 1) // (self.trial_rounds or 1) % self.layouts)
+
+    def spaces(self) -> Spaces | None:
+        """As a slot's network sees them; None if only a node that opens the environment can know. ConfigError if the agents do not fit."""
+        spaces = self.environment.spaces(self.agents)
+        return joint(spaces) if spaces is not None and self.joint else spaces
+
+
+def team_plan(job: JobFile) -> TeamPlan:
+    from fog_learning.core.registry import plan_of
+
+    plan = plan_of(job)[1]
+    assert isinstance(plan, TeamPlan)
+    return plan

@@ -1,0 +1,113 @@
+"""Network-aware learning: federated averaging over rows that arrive during the job and are processed where it costs least.
+
+The protocol of the rounds is that of `fog_learning.protocols.star`, that of the rows `fog_learning.protocols.offload.movement.row_queue`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec import Struct
+from msgspec.structs import asdict, replace
+
+from fog_common.errors import ConfigError
+from fog_common.runtime.machine import Machine, Peer
+from fog_learning.compression import descriptor as compression
+from fog_learning.compression.descriptor import checked_auto
+from fog_learning.core.method import LOSS, RATING, Method, Role
+from fog_learning.core.round_settings import StarSettings
+from fog_learning.job.checks import refuse_idle
+from fog_learning.job.ineffective_keys import Idle
+from fog_learning.job.sections import JobFile
+from fog_learning.protocols.evaluator import descriptor as evaluator
+from fog_learning.protocols.offload.movement.descriptor import COST, MESSAGES, OPS, Movement, RowPlan, check_movement, may_have
+from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
+from fog_learning.protocols.offload.movement.planner import FlowPlanner
+from fog_learning.protocols.star import descriptor as star
+from fog_learning.protocols.star.server import Server
+from fog_learning.protocols.star.trainer import Trainer
+from fog_learning.research.network_aware.machines import OffloadingServer, OffloadingTrainer
+
+
+class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """`local_steps` is the number of intervals in a round."""
+
+    movement: RowPlan | Movement = "optimal"
+    """How the job decides whether an example is processed where it arrives, moved to another node, or discarded. Give `none`, `theorem3` or
+    `optimal`, or a section with `way` and its parameters."""
+
+    @property
+    def rows(self) -> Movement:
+        return Movement.of(self.movement)
+
+
+def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
+    assert isinstance(plan, Plan)
+    if peer.role == "planner":
+        return plan.rows.planner(plan.nominal_steps)
+    machine = star.build(job, plan, peer)
+    if isinstance(machine, Server):
+        machine.strikes.may_have = may_have(job)
+        return OffloadingServer(**asdict(machine), given_up=LostTrainers())
+    if isinstance(machine, Trainer):
+        return OffloadingTrainer(**asdict(machine), queue=plan.rows.stock(peer.slot, plan.nominal_steps, job.train.rounds))
+    return machine
+
+
+def planners(job: JobFile, plan: Struct) -> int:
+    assert isinstance(plan, Plan)
+    return plan.rows.planners
+
+
+def check(job: JobFile, plan: Struct) -> None:
+    assert isinstance(plan, Plan)
+    compression.check_compression(checked_auto(job))
+    star.check(job, plan)
+    refuse_idle(plan, "method", ("layers", "prox_mu"), "moved examples train the whole model")
+    check_movement(job, plan.rows)
+    if job.participation is not None and job.participation.rule.weighs:
+        raise ConfigError(
+            f"participation.by: {job.participation.by} scales an update up for the rounds that its node skips, but in method network_aware the "
+            "examples of those rounds wait and are in the update already; choose another rule"
+        )
+    if job.participation is not None and job.participation.grants:
+        raise ConfigError(
+            "participation.grants: method network_aware processes each example once, so an update that the link garbles would lose its examples; "
+            "remove the key, or simulate a cell without a scheduler"
+        )
+
+
+def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
+    assert isinstance(plan, Plan)
+    yield from plan.idle_optimizer_keys()
+    yield from plan.rows.idle()
+
+
+METHOD = Method(
+    name="network_aware",
+    title="Network-aware learning: examples move to where training costs least",
+    source="Tu et al. 2020, Network-Aware Optimization of Distributed Learning for Fog Computing",
+    plan=Plan,
+    roles=(
+        replace(star.SERVER, machine=OffloadingServer),
+        Role("trainer", OffloadingTrainer, bound="slot", talks_to=("server", "trainer", "planner")),
+        Role("planner", FlowPlanner, bound="free", light=True, count=planners, talks_to=("trainer",)),
+        evaluator.role("server"),
+    ),
+    messages=(*star.MESSAGES, *MESSAGES, *star.CODED_MESSAGES),
+    ops=(*star.OPS, *OPS, *compression.OPS),
+    root="server",
+    contacts=True,
+    build=build,
+    sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation", "compression"),
+    rows=("arrive",),
+    headline=(RATING, LOSS, COST),
+    check=check,
+    idle=idle,
+    side_heads=True,
+    strategies=True,
+    refuses={
+        "learner": "moves single examples between nodes, and a Learner does not show its examples",
+        "asynchrony": "plans which node processes an example in which interval, so all nodes must count the same intervals",
+    },
+)

@@ -1,0 +1,54 @@
+"""Split learning on vertically divided data: several sources see the same examples, the first shared block takes all their features side by side.
+
+The protocol and its ops are those of `fog_learning.research.vertical`. The number of sources is fixed: the first shared block is as wide as they are many.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from fog_common.compat.backports import Self
+from fog_learning.core.method import LOSS, RATING, Method, Segments
+from fog_learning.research.vertical.costs import demands, joining, traffic
+from fog_learning.research.vertical.settings import MESSAGES, REFUSES, JointSettings, build, check, cut, idle, ops, preflight, roles, shapes
+
+
+class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    before: int | str = -1
+    """The first block of the shared part, which receives the sources' concatenated features. Give its name or its number from 0. `-1` is the last
+    block. With `auto`, placement chooses the block from the speeds of nodes and links."""
+
+    @property
+    def start(self) -> int | str:
+        return self.before
+
+    @property
+    def start_key(self) -> str:
+        return "before"
+
+    def starting(self, block: int) -> Self:
+        return replace(self, before=block)
+
+
+METHOD = Method(
+    name="split",
+    title="Split learning on the concatenated features of several sources",
+    source="Vepakomma et al. 2018, Split Learning for Health, section 2, vertically partitioned data",
+    plan=Plan,
+    roles=roles(),
+    messages=MESSAGES,
+    ops=ops(),
+    root="junction",
+    build=build,
+    sections=("data", "train", "evaluation"),
+    headline=(RATING, LOSS),
+    check=check,
+    idle=idle,
+    preflight=preflight,
+    demands=demands,
+    traffic=traffic,
+    segments=Segments("before", cut, joining, shapes),
+    lockstep=True,
+    branches=True,
+    refuses=REFUSES,
+)

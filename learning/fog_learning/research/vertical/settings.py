@@ -1,0 +1,241 @@
+"""Settings and descriptor parts that all methods with one model over several sources share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec import Struct, to_builtins
+
+from fog_common.compat.backports import Self
+from fog_common.config import suggest
+from fog_common.errors import ConfigError
+from fog_common.runtime.machine import Machine, Peer
+from fog_learning.core.costs.cut_codecs import CutCodec, check_cut_codec
+from fog_learning.core.features import Feature
+from fog_learning.core.method import AUTO, ModelFacts, Role, ledger_of
+from fog_learning.core.op_table import Op, rows
+from fog_learning.job.ineffective_keys import Idle
+from fog_learning.job.sections import BlockName, Count, JobFile, Positive
+from fog_learning.job.views import unequal
+from fog_learning.models import MODELS, ModelSpec, Shape, nominal_spec
+from fog_learning.models.sources import JointSpec, branch, seen_shape
+from fog_learning.research.vertical.junction import JunctionTask
+from fog_learning.research.vertical.members import JUNCTION, SegmentTask, ViewSource
+from fog_learning.research.vertical.messages import AtLabel, Backward, Begin, Forward, MeanBranch, Parameters, Return, StepTrouble
+from fog_learning.research.vertical.pace import Pace
+
+MESSAGES = (Return, AtLabel, Begin, Forward, Backward, Parameters, MeanBranch, StepTrouble)
+
+_ONE_OPTIMIZER = "takes each step with the one optimiser of `train`, and makes no updates of nodes that a server could combine"
+CUT_MODEL: dict[Feature, str] = {
+    "learner": "passes activations and gradients between the parts of a model, and a Learner offers only whole rounds of training",
+    "server_optimizer": _ONE_OPTIMIZER,
+    "strategy": _ONE_OPTIMIZER,
+    "asynchrony": "needs the forward and backward pass of all parts on the same weights, so that a stale part has no valid gradient",
+    "compression": "sends activations and gradients, which are no changes of a common model (method.wire compresses the activations)",
+}
+"""Why a method that cuts the model lacks a feature."""
+REFUSES: dict[Feature, str] = {
+    **CUT_MODEL,
+    "robust_rule": "gets different features from each source, which are no estimates of one value that a rule could compare",
+    "sampling": "joins the features of all sources for each example, so that leaving one out changes the model's input and not its sample",
+}
+
+
+class SourceRules(Struct, frozen=True, forbid_unknown_fields=True):
+    """Sources that do not answer."""
+
+    wait_s: Positive = 30.0
+    """How many seconds a step waits for a source. After that, the source's features count as 0 until it returns."""
+    forget_after: Count | None = None
+    """Removes a source's part of the junction layer once the source has been absent for this many steps. If it is left out, the part is never
+    removed."""
+    worth_every: Count = 10
+    """The number of evaluated rounds between measurements of each source's contribution, for which the model is evaluated without each source in
+    turn. The last round is always measured."""
+
+
+class JointSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Keys of the `method` section."""
+
+    stages: list[BlockName] = []
+    """Splits the shared part of the model further. Each listed block starts a new segment, which runs on a separate node."""
+    round_steps: Count = 20
+    """The number of steps in a round. The model is evaluated at the end of a round."""
+    save_every: Count | None = None
+    """The number of steps between checkpoints, which must be a multiple of `round_steps`. After a crash, up to twice this many steps are repeated. If
+    it is left out, a checkpoint is written after every round."""
+    sources: SourceRules = SourceRules()
+    """What happens when a source does not answer, and how often the sources' contributions are measured."""
+    labels: str = ""
+    """Where the labels come from. Give the name of a source (a key of `data.views`, or `source-SLOT`), or `junction` for the data set on the
+    junction's node. If it is left out, every source sends its labels, and they must agree."""
+    wire: CutCodec = "float32"
+    """The codec for features and their gradients. `float32` sends them exactly, in the job's `train.dtype`. `float16`, `int8` and codecs such as
+    `{quantize: 4}` or `{topk: 0.1}` send fewer bytes, but lose precision."""
+
+    @property
+    def start(self) -> int | str:
+        """First shared block as the job says it: a name, a number from 0, -1 for the last one, or auto."""
+        raise TypeError(f"{type(self).__name__} does not define start")
+
+    @property
+    def start_key(self) -> str:
+        """The key that says it."""
+        raise TypeError(f"{type(self).__name__} does not define start_key")
+
+    def starting(self, block: int) -> Self:
+        """The same settings with this first shared block."""
+        raise TypeError(f"{type(self).__name__} does not define starting()")
+
+    def said(self) -> dict[str, Any]:
+        """The key of the `method` section that holds the first shared block, with its value."""
+        key = self.start_key.partition(".")[0]
+        return {key: to_builtins(getattr(self, key))}
+
+    @property
+    def init(self) -> str:
+        """First weights of the junction layer; '' without one."""
+        return ""
+
+    @property
+    def averages_every(self) -> int:
+        """Steps between two means of the branches; 0: none."""
+        return 0
+
+
+def roles() -> tuple[Role, ...]:
+    return (
+        Role("source", ViewSource, bound="slot", talks_to=(JUNCTION,)),
+        Role(JUNCTION, JunctionTask, bound="free", stateful=True, insight=True, talks_to=("source", "segment")),
+        Role("segment", SegmentTask, bound="free", count=segments, stateful=True, insight=True, talks_to=(JUNCTION, "segment")),
+    )
+
+
+def ops(*more: str) -> tuple[Op, ...]:
+    return rows(
+        "branch_init",
+        "branch_forward",
+        "branch_held",
+        "align",
+        "segment_init",
+        "segment_forward",
+        "segment_loss",
+        "segment_step",
+        "segment_update",
+        "joint_rate",
+        "joint_whole",
+        *more,
+    )
+
+
+def segments(job: JobFile, plan: Struct) -> int:
+    """Number of tasks behind the junction."""
+    assert isinstance(plan, JointSettings)
+    return len(plan.stages)
+
+
+def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
+    assert isinstance(plan, JointSettings)
+    pace = Pace(
+        job.train.rounds, plan.round_steps, plan.save_every or plan.round_steps, plan.averages_every, job.evaluation, plan.sources.worth_every
+    )
+    if peer.role == "source":
+        return ViewSource(pace=pace, place=peer.slot, labels=plan.labels in ("", name_of(job, peer.slot)))
+    count = len(plan.stages)
+    tasks = tuple("segment" if count == 1 else f"segment-{index}" for index in range(count))
+    if peer.role == JUNCTION:
+        return JunctionTask(
+            pace=pace,
+            ledger=ledger_of(job),
+            segments=tasks,
+            wait_s=plan.sources.wait_s,
+            forget_after=plan.sources.forget_after or 0,
+            resizes=bool(plan.init),
+            labels=plan.labels == JUNCTION,
+        )
+    place = tasks.index(peer.task)
+    return SegmentTask(pace=pace, place=place + 1, below=tasks[place - 1] if place else "", above=tasks[place + 1] if place + 1 < count else "")
+
+
+def name_of(job: JobFile, slot: int) -> str:
+    """Name of a source for a person."""
+    return list(job.data.views)[slot] if slot < len(job.data.views) else f"source-{slot}"
+
+
+def check(job: JobFile, plan: Struct) -> None:
+    assert isinstance(plan, JointSettings)
+    check_cut_codec(plan.wire, "method.wire")
+    if plan.save_every and plan.save_every % plan.round_steps:
+        raise ConfigError(f"method.save_every: expected a multiple of method.round_steps ({plan.round_steps}), got {plan.save_every}")
+    entry = MODELS.get(str(job.model.get("name")))
+    if plan.start == AUTO and entry is None:
+        raise ConfigError(f"method.{plan.start_key}: auto needs a built-in model; name the first shared block of your module")
+    if entry is not None:  # a custom module is cut on a node, by the preflight
+        cut(plan if plan.start != AUTO else plan.starting(1), nominal_spec(job.model).block_names)
+    names = [name_of(job, slot) for slot in range(len(job.data.views) or job.nodes.count or 0)]
+    if plan.labels not in ("", JUNCTION, *names) and names:
+        raise ConfigError(f"method.labels: {plan.labels!r}: {suggest(plan.labels, [*names, JUNCTION], 'source')}")
+    if plan.sources.forget_after and not plan.init:
+        raise ConfigError("method.sources.forget_after: the number of sources is fixed without a junction layer; remove the key")
+    views = job.data.seen
+    if plan.averages_every and (unequal(views, None) or not all(view.plain for view in views.values())):
+        raise ConfigError("method.share_branches_every: the sources have blocks of different shapes, which cannot be averaged; remove the key")
+    where = job.evaluation.where
+    if job.data.local and where == "central":
+        raise ConfigError("evaluation.where: no node has the examples of all sources (data.local: true); use federated or none")
+    if where == "federated" and not job.data.local:
+        raise ConfigError("evaluation.where: with data.views the junction's node has the test part of all sources; use central or none")
+
+
+def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
+    assert isinstance(plan, JointSettings)
+    if job.evaluation.where == "none":
+        yield Idle("method.sources", ("worth_every",), "nothing is evaluated with evaluation.where: none")
+    if plan.averages_every > (steps := job.train.rounds * plan.round_steps):
+        yield Idle("method", ("share_branches_every",), f"the job ends after {steps} steps", "lower it")
+
+
+def joint_spec(job: JobFile, plan: JointSettings, spec: ModelSpec) -> JointSpec | None:
+    """The model over all sources, which have the built-in model `spec`; None if placement chooses the cut, or only the nodes know the sources.
+
+    ConfigError if their features cannot be joined.
+    """
+    shapes = [seen_shape(job, spec, slot) for slot in range(job.nodes.count or len(job.nodes.select.names))]
+    if plan.start == AUTO or not shapes or None in shapes:
+        return None
+    first = cut(plan, spec.block_names)[0]
+    branches = tuple(branch(job.data.view(slot), job.model, spec, shape, first) for slot, shape in enumerate(shapes) if shape is not None)
+    joint = JointSpec(branches, spec, first, junction=bool(plan.init))
+    joint.check(plan.init)
+    return joint
+
+
+def shapes(job: JobFile, plan: Struct, spec: ModelSpec) -> dict[str, Shape]:
+    assert isinstance(plan, JointSettings)
+    return {} if (joint := joint_spec(job, plan, spec)) is None else joint.parameter_shapes()
+
+
+def cut(plan: Struct, blocks: tuple[str, ...]) -> tuple[int, ...]:
+    """First block of each segment behind the branches. ConfigError for an impossible cut."""
+    assert isinstance(plan, JointSettings)
+    key, before, names = plan.start_key, plan.start, ", ".join(blocks)
+    if isinstance(before, str) and before not in blocks:
+        raise ConfigError(f"method.{key}: the model has no block {before!r}; it has {names}")
+    first = blocks.index(before) if isinstance(before, str) else before + len(blocks) * (before == -1)
+    if not 0 < first < len(blocks):
+        raise ConfigError(f"method.{key}: {before!r} leaves no block {'on the sources' if first < 1 else 'after them'}; the model has {names}")
+    if unknown := [stage for stage in plan.stages if stage not in blocks]:
+        raise ConfigError(f"method.stages: the model has no block {unknown[0]!r}; it has {names}")
+    cuts = (first, *(blocks.index(stage) for stage in plan.stages))
+    if list(cuts) != sorted(set(cuts)):
+        raise ConfigError(
+            f"method.stages: {', '.join(plan.stages)} must be in the model's order and come after {blocks[first]}; the model has {names}"
+        )
+    return cuts
+
+
+def preflight(model: ModelFacts, plan: Struct) -> list[str]:
+    cut(plan, model.blocks)
+    return []

@@ -1,0 +1,124 @@
+"""The gradients of DP-SGD (Abadi et al. 2016): Poisson batches, each row's gradient clipped, Gaussian noise on their sum.
+
+Each row goes through the module alone, unless `row_norms` knows the module. The noise is ours, because the secure mode of Opacus needs `torchcsprng`.
+This module also runs in the environment of a user's Learner.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from importlib.util import find_spec
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
+
+from fog_common.disclosure import public
+from fog_common.errors import ConfigError
+from fog_learning.privacy.noise import Array, Mechanism, SecretStream
+from fog_learning.training.dp.row_isolation import isolated
+from fog_learning.training.dp.row_norms import NoNorms, is_known_chain, row_norms
+from fog_learning.training.seeding import seed_from_secret
+
+RowLosses = Callable[[Array], Tensor]
+"""Numbers of rows -> the loss of each, from one forward pass of the module."""
+
+
+def require_opacus() -> None:
+    if find_spec("opacus") is None:
+        raise ConfigError(public("privacy.dp needs Opacus on each node with data: pip install 'foglearn[privacy]'"))
+
+
+def refuse_batch_norm(module: nn.Module) -> None:
+    """Raise ConfigError if a module in training mode has layers that mix the rows of a batch, or keep statistics of them."""
+    for name, layer in module.named_modules():
+        if layer.training and (isinstance(layer, _BatchNorm) or getattr(layer, "track_running_stats", False)):
+            raise ConfigError(
+                f"privacy.dp: layer {name} is a {type(layer).__name__}, whose statistics of the rows would get no noise; use GroupNorm or LayerNorm"
+            )
+
+
+def noisy_gradients(
+    module: nn.Module, losses: RowLosses, rows: int, mechanism: Mechanism, *, separable: bool = False, loss: object = None
+) -> Iterator[list[Tensor]]:
+    """Yield the gradients of the module's trainable parameters for each step. The caller changes the weights in between.
+
+    Args:
+        rows: How many the node has.
+        separable: `losses` calls the module once, and outside it neither mixes rows nor uses a weight. Only then can a batch go in one pass.
+        loss: The user's loss, which may keep nothing of a row either.
+
+    Raises:
+        ConfigError: The forward pass changes the module.
+    """
+    refuse_batch_norm(module)
+    parameters, stream = [each for each in module.parameters() if each.requires_grad], SecretStream(bytes.fromhex(mechanism.key))
+    in_one_pass, unchecked = separable and is_known_chain(module), True
+    for _ in range(mechanism.steps):
+        seed_from_secret(stream.uniform(1).tobytes())  # with a public seed, one more row would shift the dropout and augmentation of the others
+        batch = np.flatnonzero(stream.uniform(rows) < mechanism.rate)
+        totals = _sum_in_one_pass(module, parameters, losses, batch, mechanism.clip) if in_one_pass and len(batch) else None
+        if totals is None:
+            with isolated(module, loss) as end_row:
+                totals = _sum_row_by_row(parameters, losses, batch, mechanism.clip, end_row)
+                if unchecked and len(batch) > 1:
+                    _refuse_memory(losses, batch[:1], batch[1:2], end_row)
+                    unchecked = False
+        for index, (total, parameter) in enumerate(zip(totals, parameters, strict=True)):
+            noise = torch.from_numpy(stream.normal(total.numel())).reshape(total.shape).to(total.device)
+            totals[index] = noise.mul_(mechanism.sigma * mechanism.clip).add_(total).div_(mechanism.rate * rows or 1.0).to(parameter.dtype)
+        yield totals
+
+
+def _sum_in_one_pass(module: nn.Module, parameters: list[Tensor], losses: RowLosses, batch: Array, clip: float) -> list[Tensor] | None:
+    """Return the sum of the clipped gradients; None if the batch must go row by row."""
+    with suppress(NoNorms), row_norms(module, lambda: losses(batch)) as (row_losses, norms):
+        totals = _gradients((row_losses * (clip / norms.clamp(min=clip))).sum(), parameters)
+        if norms.isfinite().all() and _norm(totals).isfinite():
+            return totals
+    return None
+
+
+def _sum_row_by_row(parameters: list[Tensor], losses: RowLosses, batch: Array, clip: float, end_row: Callable[[], object]) -> list[Tensor]:
+    totals = [_widened(torch.zeros_like(each)) for each in parameters]
+    for row in batch[:, None]:
+        gradients = _gradients(losses(row).sum(), parameters)
+        end_row()
+        if (norm := _norm(gradients)).isfinite():  # a NaN in the result would give its row away
+            torch._foreach_add_(totals, gradients, alpha=clip / max(clip, float(norm)))
+    return totals
+
+
+def _refuse_memory(losses: RowLosses, first: Array, second: Array, end_row: Callable[[], str | None]) -> None:
+    """Raise ConfigError if the code relies on the attributes that are undone after each row. It would leak nothing, but train wrongly."""
+
+    def second_loss() -> Tensor:
+        seed_from_secret(b"")  # the same dropout each time; these losses are only compared
+        return losses(second).detach()
+
+    losses(first)
+    if end_row() is None:
+        return
+    losses(first)
+    after_first = second_loss()
+    changed = end_row()
+    if not torch.allclose(after_first, second_loss(), rtol=1e-4, equal_nan=True):
+        raise ConfigError(
+            f"privacy.dp: the loss of a row depends on what earlier rows have left in {changed}, such as a counter or a running mean, and that "
+            "would get no noise; set it before training, and keep it constant"
+        )
+
+
+def _gradients(loss: Tensor, parameters: list[Tensor]) -> list[Tensor]:
+    return [_widened(each.to_dense()) for each in torch.autograd.grad(loss, parameters, materialize_grads=True)]
+
+
+def _widened(tensor: Tensor) -> Tensor:
+    """In 16 bits, the rounding of a sum would move it by more than one row does."""
+    return tensor.float() if tensor.dtype in (torch.float16, torch.bfloat16) else tensor
+
+
+def _norm(gradients: list[Tensor]) -> Tensor:
+    return torch.stack([each.norm() for each in gradients]).norm()

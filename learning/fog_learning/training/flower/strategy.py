@@ -1,0 +1,134 @@
+"""Reads the strategy that a Flower ServerApp has built, of either of Flower's APIs. Runs in the Learner's process."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from inspect import isclass, isfunction, ismethod, ismodule
+from itertools import islice
+from typing import Any, Final
+
+from flwr.server.strategy import Strategy as LegacyStrategy
+from flwr.serverapp.strategy import Strategy
+
+from fog_learning.training.flower.privacy import is_flowers, private_part
+
+_ADAPTIVE: Final = ("eta", "beta_1", "beta_2", "tau")
+_ARGUMENTS: Final = {
+    "FedAvg": (),
+    "FedProx": ("proximal_mu",),
+    "FedAvgM": ("server_learning_rate", "server_momentum"),
+    "FedAdam": _ADAPTIVE,
+    "FedYogi": _ADAPTIVE,
+    "FedAdagrad": ("eta", "tau"),
+    "FedMedian": (),
+    "FedTrimmedAvg": ("beta",),
+    "Krum": ("num_malicious_nodes",),
+    "MultiKrum": ("num_malicious_nodes", "num_nodes_to_select"),
+    "Bulyan": ("num_malicious_nodes",),
+}
+"""Flower's class -> the attributes that its namesake in `fog_learning.strategies.flower` takes."""
+_AVERAGING: Final = ("FedOpt", "FaultTolerantFedAvg")
+_AGGREGATING_METHODS: Final = ("aggregate_train", "aggregate_fit", "_compute_deltat_and_mt", "_check_and_log_replies")
+_OTHER_METHODS: Final = (
+    "start",
+    "initialize_parameters",
+    "configure_train",
+    "configure_fit",
+    "num_fit_clients",
+    "configure_evaluate",
+    "aggregate_evaluate",
+    "evaluate",
+)
+_METRIC_FUNCTIONS: Final = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn", "fit_metrics_aggregation_fn", "evaluate_metrics_aggregation_fn")
+_WEIGHTED_MEANS: Final = ("aggregate_metricrecords", "weighted_average")
+"""Flower's default function for metrics, and that of its quickstarts. A job computes the same."""
+MAX_DEPTH: Final = 8
+MAX_ITEMS: Final = 64
+"""Of a list or dict that is searched for strategies."""
+
+
+def held_objects(*roots: object) -> list[Any]:
+    """Return these objects and all that they hold, the nearest first. That finds the strategies and workflows inside wrappers of any kind."""
+    found: dict[int, Any] = {}
+    level = list(roots)
+    for _ in range(MAX_DEPTH):
+        new = {id(each): each for each in level if id(each) not in found}
+        found |= new
+        level = [child for each in new.values() for child in islice(_children(each), MAX_ITEMS)]
+    return list(found.values())
+
+
+def _children(holder: Any) -> Iterator[object]:
+    if isinstance(holder, dict):
+        yield from holder.values()
+    elif isinstance(holder, list | tuple):
+        yield from holder
+    elif ismethod(holder):
+        yield holder.__self__
+    elif not (ismodule(holder) or isclass(holder) or isfunction(holder)) and type(holder).__module__.partition(".")[0] not in ("logging", "torch"):
+        yield from getattr(holder, "__dict__", {}).values()
+
+
+def settings_of(strategy: Any) -> Any:
+    """Return the strategy that has FedAvg's settings: this one, or the one that it wraps."""
+    strategies = (each for each in held_objects(strategy) if isinstance(each, Strategy | LegacyStrategy))
+    return next((each for each in strategies if "fraction_evaluate" in vars(each)), strategy)
+
+
+def proximal_config(settings: Any) -> dict[str, float]:
+    """Return what FedProx adds to the config for training."""
+    if not any(base.__name__ == "FedProx" and is_flowers(base) for base in type(settings).__mro__):
+        return {}
+    return {"proximal_mu" if isinstance(settings, LegacyStrategy) else "proximal-mu": settings.proximal_mu}
+
+
+def describe_strategy(strategy: Any, nodes: int) -> dict[str, Any]:
+    """Return fields of `fog_learning.core.flower_app.ServerSide`. nodes: with data."""
+    ignored: list[str] = []
+    while private_part(strategy):  # the job's section `privacy` stands for such a wrapper
+        ignored += _overridden(strategy, _AGGREGATING_METHODS + _OTHER_METHODS)
+        strategy = strategy.strategy
+    built_in, settings = _built_in(strategy), settings_of(strategy)
+    custom = None
+    if built_in is None:
+        custom = f"strategy {type(strategy).__name__}"
+    elif methods := _overridden(strategy, _AGGREGATING_METHODS):
+        custom = f"aggregation in {methods[0]}"
+    if built_in is not None:
+        ignored += _overridden(strategy, _OTHER_METHODS)
+    functions = {name: getattr(settings, name, None) for name in _METRIC_FUNCTIONS}
+    ignored += [name for name, function in functions.items() if function and getattr(function, "__name__", "") not in _WEIGHTED_MEANS]
+    ignored += [] if getattr(settings, "accept_failures", True) else ["accept_failures"]
+    evaluates = getattr(settings, "evaluate_fn", None) is not None
+    return {"strategy": built_in, "custom": custom, "ignored": ignored, "sampled": _sampled(settings, nodes), "evaluates": evaluates}
+
+
+def _built_in(strategy: Any) -> dict[str, Any] | None:
+    """The name and arguments of the nearest of Flower's classes from which it derives; None if foglearn lacks that one."""
+    name = next((base.__name__ for base in type(strategy).__mro__ if is_flowers(base)), "")
+    values = dict(getattr(strategy, "__dict__", {}))
+    if name in _AVERAGING or (name == "FedAvgM" and not values.get("server_opt")):
+        name = "FedAvg"
+    if "num_malicious_clients" in values:  # the older API
+        values |= {"num_malicious_nodes": values["num_malicious_clients"], "num_nodes_to_select": values.get("num_clients_to_keep")}
+        name = "MultiKrum" if values["num_nodes_to_select"] else name
+    if name not in _ARGUMENTS or not values.keys() >= set(_ARGUMENTS[name]):
+        return None
+    arguments = {key: float(values[key]) for key in _ARGUMENTS[name]}
+    if name == "Bulyan" and not is_flowers(values.get("selection_rule") or values.get("first_aggregation_rule")):
+        return None
+    if name == "Bulyan" and isinstance(strategy, LegacyStrategy):
+        name = "IterativeBulyan"
+    return {"name": name, "arguments": arguments}
+
+
+def _overridden(strategy: Any, methods: tuple[str, ...]) -> list[str]:
+    """Those of the methods that the user's code has replaced, in a class or on the instance, as `Class.method`."""
+    own = (name for name in methods if hasattr(strategy, name) and not is_flowers(getattr(strategy, name)))
+    return [f"{type(strategy).__name__}.{name}" for name in own]
+
+
+def _sampled(settings: Any, nodes: int) -> float:
+    fraction = getattr(settings, "fraction_train", getattr(settings, "fraction_fit", 1.0))
+    minimum = getattr(settings, "min_train_nodes", getattr(settings, "min_fit_clients", 1))
+    return float(min(1.0, max(int(fraction * nodes), minimum, 1) / nodes))

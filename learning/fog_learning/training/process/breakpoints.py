@@ -1,0 +1,120 @@
+"""Inside the process of a user's code: makes `breakpoint()` and pdb talk to the simulator's terminal. The other end is terminal.py.
+
+pdb is adapted only once the user's code imports it, because its own imports would hide a user's module named `code` or `cmd`.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec, PathFinder
+from types import FrameType, ModuleType
+from typing import Any, Final
+
+from fog_common.disclosure import public
+from fog_common.errors import OpError
+from fog_learning.training.process import pipe
+
+CALLER: Final = "fog_learning.training.process.child"
+"""The module that calls the user's code."""
+NO_TERMINAL: Final = "a breakpoint needs a terminal, and this process has none; remove it, or run `fogctl sim JOB --local` in a terminal"
+NOT_MAIN: Final = "a breakpoint works only in the main thread of the process; remove it, or give a DataLoader num_workers=0"
+
+
+def install(socket_fd: int, has_terminal: bool) -> None:
+    """Let pdb ask for its commands over the socket to the worker. Without a terminal there, a breakpoint raises OpError."""
+    prompt = _Prompt(socket.socket(fileno=os.dup(socket_fd)) if has_terminal else None)
+    if "pdb" in sys.modules:
+        _adapt_pdb(prompt)
+    else:
+        sys.meta_path.insert(0, _PdbFinder(prompt))
+
+
+class _Prompt:
+    """The standard input and output of pdb."""
+
+    encoding = "utf-8"
+
+    def __init__(self, sock: socket.socket | None) -> None:
+        self._socket, self._pid = sock, os.getpid()
+        self.unsent = ""
+
+    def require_terminal(self) -> socket.socket:
+        if self._socket is None:
+            raise OpError(public(NO_TERMINAL))
+        if os.getpid() != self._pid or threading.current_thread() is not threading.main_thread():
+            raise OpError(public(NOT_MAIN))
+        return self._socket
+
+    def write(self, text: str) -> int:
+        self.unsent += text
+        return len(text)
+
+    def flush(self) -> None:
+        """The text travels with the next request for a line."""
+
+    def isatty(self) -> bool:
+        return False
+
+    def readline(self) -> str:
+        text, self.unsent = self.unsent, ""
+        return f"{self._ask({'debugger': text})['line']}\n"
+
+    def quit(self) -> None:
+        """End the simulation, and with it this process."""
+        self._ask({"debugger": None})
+
+    def _ask(self, values: dict[str, Any]) -> dict[str, Any]:
+        sock = self.require_terminal()
+        pipe.send(sock, values, {})
+        return pipe.receive(sock)[0]
+
+
+class _PdbFinder:
+    """Finds pdb as Python would, and adapts it after its import."""
+
+    def __init__(self, prompt: _Prompt) -> None:
+        self._prompt = prompt
+
+    def find_spec(self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name != "pdb" or (spec := PathFinder.find_spec(name)) is None or spec.loader is None:
+            return None
+        execute = spec.loader.exec_module
+
+        def execute_and_adapt(module: ModuleType) -> None:
+            execute(module)
+            if hasattr(module, "Pdb"):  # and not a user's module of that name
+                _adapt_pdb(self._prompt)
+
+        spec.loader.exec_module = execute_and_adapt  # type: ignore[method-assign]
+        return spec
+
+
+def _adapt_pdb(prompt: _Prompt) -> None:
+    import pdb
+
+    class Debugger(pdb.Pdb):
+        def __init__(self, *arguments: Any, **options: Any) -> None:
+            super().__init__(*arguments, **{"stdin": prompt, "stdout": prompt, "nosigint": True, **options})
+
+        def set_trace(self, frame: FrameType | None = None, **options: Any) -> None:
+            prompt.require_terminal()
+            signal.setitimer(signal.ITIMER_REAL, 0)  # the preflight's time limit
+            super().set_trace(frame or sys._getframe(1), **options)
+
+        def interaction(self, frame: FrameType | None, traceback: Any) -> None:
+            if frame is not None and frame.f_globals.get("__name__") == CALLER:  # a step has left the user's code
+                prompt.unsent = ""
+                self.set_continue()
+                return
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            super().interaction(frame, traceback)
+
+        def set_quit(self) -> None:
+            prompt.quit()
+
+    pdb.Pdb = Debugger  # type: ignore[misc]

@@ -1,0 +1,103 @@
+"""The preflight's dry run of a Learner's export, as the worker sees it (ADR 78). The other end is serving/export/dry_run.py.
+
+It runs in processes of its own, so that nothing of it reaches the Learner that trains, and no library of it stays in memory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import pickle
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+from msgspec import UNSET
+
+from fog_common.disclosure import Problem, public
+from fog_common.errors import FogError
+from fog_common.system.child_process import environment
+from fog_common.system.tether import tethered
+from fog_learning.job.sections import JobFile
+from fog_learning.training.process.parent import LearnerProcess
+
+SWITCH: Final = "FOGLEARN_TRY_EXPORT"
+"""The variable of the environment that turns the dry run off, with the value 0."""
+TIME_LIMIT_S: Final = 90.0
+RESERVE_BYTES: Final = 100_000_000
+"""The dry run is stopped when less memory than this is left."""
+POLL_S: Final = 0.1
+SETUP_FILE: Final = "setup.pickle"
+WARNINGS_FILE: Final = "warnings.json"
+NOT_TRIED: Final = "the export was not tried, so it may fail after training: "
+COMMAND: Final = (sys.executable, "-m", "fog_learning.serving.export.dry_run")
+
+
+def is_enabled() -> bool:
+    """Return whether the environment allows the dry run."""
+    return os.environ.get(SWITCH) != "0"
+
+
+def export_warnings(process: LearnerProcess, job: JobFile, options: Mapping[str, Any], memory_bytes: int = 0) -> list[Problem]:
+    """Export the Learner with its initial weights, discard the file, and return what the user should know. It raises nothing.
+
+    Args:
+        process: Has built the Learner of slot 0. It is only asked whether there is a module.
+        job: A job with a Learner.
+        options: The places and permissions of a LearnerProcess.
+        memory_bytes: How much this process and its descendants may use; 0: what the machine has.
+    """
+    assert job.learner is not UNSET
+    if not is_enabled():
+        return []
+    env = options.get("env")
+    setup = {**options, "env": None if env is None else dict(env), "seed": job.seed, "threads": job.resources.threads}
+    try:
+        if not process.call_function("fog_learning.training.learner:describe", {})[1]["has_module"]:
+            return []
+        with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+            Path(folder, SETUP_FILE).write_bytes(pickle.dumps((job.learner, setup, bool(job.privacy.protects))))
+            if reason := _run(folder, memory_bytes):
+                return [public(NOT_TRIED + reason)]
+            return [Problem(*forms) for forms in json.loads(Path(folder, WARNINGS_FILE).read_bytes())]
+    except (OSError, FogError) as error:
+        return [public(f"{NOT_TRIED}it could not be started ({type(error).__name__})")]
+
+
+def _run(folder: str, memory_bytes: int) -> str | None:
+    """Return why the dry run has not ended by itself; None if it has."""
+    # The agent kills a worker whose direct children exceed memory_mb. Behind a shell they do not count, and the dry run is stopped instead.
+    command = tethered("/bin/sh", "-c", '"$@"; exit $?', "sh", *COMMAND, folder)
+    env, nowhere = environment(TMPDIR=folder, PYTHONBREAKPOINT="0"), subprocess.DEVNULL
+    child = subprocess.Popen(command, stdin=nowhere, stdout=nowhere, stderr=nowhere, env=env, start_new_session=True)
+    deadline = time.monotonic() + TIME_LIMIT_S
+    try:
+        while time.monotonic() < deadline:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                code = child.wait(POLL_S)
+                return f"its process ended with code {code}" if code else None
+            if _spare_bytes(memory_bytes) < RESERVE_BYTES:
+                return "this node has too little memory for it beside the training"
+        return f"it takes more than {TIME_LIMIT_S:g} s on this node"
+    finally:
+        if child.poll() is None:
+            os.killpg(child.pid, signal.SIGKILL)
+            child.wait()
+
+
+def _spare_bytes(memory_bytes: int) -> int:
+    available: int = psutil.virtual_memory().available
+    if not memory_bytes:
+        return available
+    used = 0
+    for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
+        with contextlib.suppress(psutil.Error):  # it has ended meanwhile
+            used += process.memory_info().rss
+    return min(available, memory_bytes - used)

@@ -1,0 +1,56 @@
+"""The script with which a Learner's or a Strategy's process starts: `python launch.py PACKAGES_JSON PARENT_PID SOCKET_FD STACK_FD`.
+
+The interpreter need not have foglearn installed. It gets the worker's own packages, and nothing else of the worker's environment.
+This file must be valid in Python 3.6, so that it can tell an old interpreter from a crash.
+"""
+
+import json
+import os
+import sys
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec
+from typing import Any
+
+OLDEST_PYTHON = (3, 10)
+UNFIT = "unfit interpreter: "
+"""Begins the text in STACK_FD if the interpreter cannot run the process."""
+
+
+class _Packages:
+    def __init__(self, folders: "dict[str, str]") -> None:
+        self._folders = folders
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> "ModuleSpec | None":
+        return PathFinder.find_spec(name, [self._folders[name]]) if name in self._folders else None
+
+
+def _interpreter_problem() -> "str | None":
+    if sys.version_info < OLDEST_PYTHON:
+        found, oldest = (".".join(map(str, version[:2])) for version in (sys.version_info, OLDEST_PYTHON))
+        return f"is Python {found}; use {oldest} or newer"
+    return "has no numpy; install it there" if find_spec("numpy") is None else None
+
+
+def _run(packages: str, parent: int, socket_fd: int, stack_fd: int) -> None:
+    if sys.path[0] == os.path.dirname(os.path.realpath(__file__)):  # 3.10 ignores PYTHONSAFEPATH, and our metrics.py would hide a library's
+        del sys.path[0]
+    problem = _interpreter_problem()
+    if problem is not None:
+        os.write(stack_fd, (UNFIT + problem).encode())
+        sys.exit(1)
+    sys.meta_path.insert(0, _Packages(json.loads(packages)))
+    from fog_learning.training.process import breakpoints, child
+
+    def open_code(setup: Any) -> child.Code:
+        breakpoints.install(socket_fd, setup["terminal"])
+        if setup["section"] == "strategy":
+            from fog_learning.training.process.strategy_child import StrategyCode
+
+            return StrategyCode(setup)
+        return child.Learners(setup)
+
+    child.main(open_code, parent, socket_fd, stack_fd)
+
+
+if __name__ == "__main__":
+    _run(sys.argv[1], *map(int, sys.argv[2:]))

@@ -1,0 +1,409 @@
+"""A Learner around a torch module, its loaders and the user's training and evaluation functions. Also runs in the user's environment."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import hashlib
+import json
+import math
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from fnmatch import fnmatchcase
+from functools import cached_property
+from itertools import islice
+from time import perf_counter
+from typing import Any, Final
+
+import numpy as np
+import torch
+
+from fog_common.disclosure import public
+from fog_learning.training.job_warnings import warn
+from fog_learning.training.learner import Arrays, Context, Learner, Round
+from fog_learning.training.torch_learner import checks, loaders, loop
+from fog_learning.training.torch_learner.example_input import batch_inputs
+from fog_learning.training.torch_learner.loaders import TRIAL_BATCHES, FirstBatches, reseeded
+
+STRUCTURE: Final = "torch/structure"
+"""Name in `round.state` of the JSON text that holds everything of the kept state but its tensors."""
+
+
+class TorchLearner(Learner):
+    """Train a torch module with your own functions, and share its trainable parameters and running statistics.
+
+    Pass `train` and `evaluate`, or write a subclass with `train_model` and `evaluate_model`. The module stays on the device that you put it on.
+    With `loss` in place of `train`, a round is one epoch of our loop, which is what `privacy.dp` needs.
+
+    Args:
+        context: What the job passed to your factory.
+        model: The module. Parameters with `requires_grad=False` and constant buffers stay on the node.
+        train_loader: The training batches, or a function without arguments that returns them. A function is called on first use, so a result
+            can be loaded on a machine without the data.
+        test_loader: The held-out batches, or such a function.
+        train: Trains for one round, called as `train(model, loader, optimizer, scheduler)` without the arguments that were not given here.
+            It returns the loss, a dict of metrics or None.
+        loss: In place of `train`: called as `loss(model(inputs), targets)` on each batch `(inputs, targets)`, and returns their mean loss. It
+            needs `optimizer`. The scheduler then takes one step in each round, ReduceLROnPlateau with the round's mean loss.
+        evaluate: Called as `evaluate(model, loader)` in evaluation mode without gradients. It returns a dict of metrics. Under `privacy.dp`,
+            a federated evaluation does not call it: the node counts the right answers on `test_loader` itself.
+        optimizer: An optimiser of the module's parameters.
+        scheduler: Its learning rate scheduler, which your function steps.
+        extras: Further objects with `state_dict` and `load_state_dict` by name, such as a gradient scaler. They are treated like the optimiser.
+            A module among them stays on the node, and with `keep_state` the optimiser may train it.
+        keep_state: Carry the state of optimiser, scheduler and extras from round to round, in the node's checkpoint. Otherwise each round
+            begins with the state that they have now.
+        statistics: Names or shell patterns of the buffers to share. None: the running statistics of normalisation layers.
+        example_input: A batch of inputs for export. None: the inputs of the first training batch.
+        classes: For export: the names of the classes that the module scores, or their number. For a module with several outputs, say
+            which has them: `{"fault": ["fine", "worn"]}`.
+        features: For export: the names of the columns of its input.
+        image: For export: how a photo becomes its input, so that the served model takes a JPEG or PNG.
+        sound: For export: how a recording becomes its input, so that the served model takes a WAV file.
+
+    Raises:
+        ValueError: The module has nothing to train, or a pattern of `statistics` matches no buffer.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        model: torch.nn.Module,
+        train_loader: Any,
+        test_loader: Any = None,
+        *,
+        train: Callable[..., Any] | None = None,
+        loss: Callable[[Any, Any], Any] | None = None,
+        evaluate: Callable[[Any, Any], Mapping[str, Any]] | None = None,
+        optimizer: Any = None,
+        scheduler: Any = None,
+        extras: Mapping[str, Any] | None = None,
+        keep_state: bool = False,
+        statistics: Collection[str] | None = None,
+        example_input: Any = None,
+        classes: Sequence[str] | int | Mapping[str, Sequence[str] | int] | None = None,
+        features: Sequence[str] | None = None,
+        image: Mapping[str, Any] | None = None,
+        sound: Mapping[str, Any] | None = None,
+    ) -> None:
+        super().__init__(context)
+        self.model, self.optimizer, self.scheduler = model, optimizer, scheduler
+        self._train_loader, self._test_loader = train_loader, test_loader
+        if loss is not None and (train is not None or optimizer is None):
+            raise ValueError("loss= replaces train=, and needs optimizer=")
+        self._train, self._evaluate, self.__loss = train, evaluate, loss
+        self.__mechanism: Sequence[Any] | None = None
+        self.__unoptimised: list[str] | None = None
+        """Trainable parameters that no optimiser holds; None until they are compared."""
+        self._keep_state, self._example_input = keep_state, example_input
+        for name, value in (("classes", classes), ("features", features), ("image", image), ("sound", sound)):
+            if value is not None:  # a subclass may have its own
+                setattr(self, name, value)
+        # named_parameters and named_buffers give a tied tensor once, under its first name
+        self._trainable = tuple(name for name, parameter in model.named_parameters() if parameter.requires_grad)
+        if not self._trainable:
+            raise ValueError("the model has no parameter with requires_grad=True, so there is nothing to train")
+        buffers = _persistent_buffers(model)
+        self._statistics = _select_statistics(model, buffers, statistics)
+        self._constants = {name: buffer.clone() for name, buffer in buffers.items() if name not in self._statistics}
+        self._initial = self._read()
+        stateful = {"optimizer": optimizer, "scheduler": scheduler} | {f"extras.{name}": each for name, each in (extras or {}).items()}
+        self._stateful = {name: each for name, each in stateful.items() if each is not None}
+        self._fresh = copy.deepcopy(self._state())
+
+    @cached_property
+    def train_loader(self) -> Any:
+        """The training batches."""
+        return self._train_loader() if callable(self._train_loader) else self._train_loader
+
+    @cached_property
+    def test_loader(self) -> Any:
+        """The held-out batches, or None."""
+        return self._test_loader() if callable(self._test_loader) else self._test_loader
+
+    # -- what a subclass writes ------------------------------------------------------------
+
+    def train_model(self, loader: Any, round: Round) -> Any:
+        """Train `self.model` for one round on `loader`, and return the loss, a dict of metrics or None."""
+        if self.__loss is not None:
+            return loop.epoch(self.model, loader, self.__loss, self.optimizer, self.scheduler, self.__mechanism)
+        if self._train is None:
+            raise NotImplementedError(f"{type(self).__name__} cannot train: pass train=FUNCTION, or write the method train_model")
+        return self._train(self.model, loader, *(each for each in (self.optimizer, self.scheduler) if each is not None))
+
+    def evaluate_model(self, loader: Any) -> Mapping[str, Any]:
+        """Return metrics of `self.model` on `loader`: means over the examples, or `Count`s."""
+        if self._evaluate is None:
+            raise NotImplementedError(f"{type(self).__name__} cannot evaluate: pass evaluate=FUNCTION, or write the method evaluate_model")
+        return self._evaluate(self.model, loader)
+
+    def count_examples(self, loader: Any) -> int:
+        """Return the number of examples in one pass over `loader`.
+
+        Raises:
+            TypeError: Neither its samplers nor its data set tell their length.
+        """
+        if (count := loaders.count_examples(loader)) is None:
+            raise TypeError(
+                public(f"cannot count the examples of a {type(loader).__name__}: give its data set a __len__, or write the method count_examples")
+            )
+        return count
+
+    # -- Learner ---------------------------------------------------------------------------
+
+    def num_examples(self) -> int:
+        return self.count_examples(self.train_loader)
+
+    def initial_weights(self) -> Arrays:
+        return {name: array.copy() for name, array in self._initial.items()}
+
+    def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
+        self._check_setup(private=self.__mechanism is not None)
+        if not self._keep_state and round.total > 1:
+            checks.check_extras(self._stateful, self.model)
+        if self.uses_our_loop and self.scheduler is not None:
+            checks.check_schedule(self.scheduler, round.total, keep_state=self._keep_state)
+        if not round.trial:
+            return self._train_on(self.train_loader, weights, round)
+        try:
+            if self.__mechanism is None and (batches := self._count_batches(self.train_loader)) > TRIAL_BATCHES:
+                with contextlib.suppress(Exception):  # the code may need a whole pass, so only an error with the real loader counts
+                    loader = FirstBatches(self.train_loader, batches, self.num_examples())
+                    with checks.input_shapes(self.model) as shapes:
+                        trained, metrics = self._train_on(loader, weights, round)
+                    if self._example_input is None and (getattr(self, "image", None) or getattr(self, "sound", None)):
+                        checks.check_input(batch_inputs(self.model, loader.first), shapes)
+                    if math.isfinite(metrics.get("loss", 0.0)):
+                        return trained, metrics
+                round.fraction = 1.0
+            return self._train_on(self.train_loader, weights, round)
+        finally:  # model and optimiser may be a module's globals, which the next instance takes for new
+            self._write(self._initial)
+            self._load_state(copy.deepcopy(self._fresh))
+
+    def _train_on(self, loader: Any, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
+        began = perf_counter()
+        self._write(weights)
+        self._load_state(_unpack(round.state) if self._keep_state and STRUCTURE in round.state else copy.deepcopy(self._fresh))
+        self.model.zero_grad(set_to_none=True)
+        self.model.train()
+        reseeded(self.train_loader)
+        returned = self.train_model(loader, round)
+        self._check_unshared()
+        if self._keep_state and self._stateful:
+            for name in [name for name in round.state if name.startswith("torch/")]:
+                del round.state[name]
+            round.state.update(_pack(self._state()))
+        if isinstance(loader, FirstBatches) and loader.skipped_s:
+            spent_s = perf_counter() - began
+            round.fraction = spent_s / (spent_s + loader.skipped_s)
+        trained = self._read()
+        if self.uses_our_loop or not round.trial:  # the user's loop may step a second optimiser only every few batches
+            self._report_untrained(trained, weights)
+        return trained, _detached({} if returned is None else returned if isinstance(returned, Mapping) else {"loss": returned})
+
+    def evaluate(self, weights: Arrays) -> tuple[int, dict[str, float]]:
+        if self.test_loader is None:
+            raise NotImplementedError(f"{type(self).__name__} has no test_loader; pass one, or set `evaluation: {{where: none}}`")
+        if not (examples := self.count_examples(self.test_loader)):
+            return 0, {}
+        self._write(weights)
+        self.model.eval()
+        with torch.no_grad():
+            metrics = self.evaluate_model(reseeded(self.test_loader))
+        if not isinstance(metrics, Mapping):
+            raise TypeError(f"the evaluation function returned a {type(metrics).__name__}; return a dict such as {{'accuracy': 0.9}}")
+        return examples, _detached(metrics)
+
+    def buffers(self) -> Collection[str]:
+        return self._statistics
+
+    def base_digest(self) -> str:
+        frozen = {name: parameter for name, parameter in self.model.named_parameters() if name not in self._initial} | self._constants
+        digest = hashlib.sha256()
+        for name, tensor in sorted(frozen.items()):
+            digest.update(f"{name} {tensor.dtype} {tuple(tensor.shape)}\n".encode())
+            digest.update(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy())
+        return digest.hexdigest() if frozen else ""
+
+    def module(self, weights: Arrays) -> Any:
+        self._write(weights)
+        return self.model.eval()
+
+    def example_input(self) -> Any:
+        if self._example_input is not None:
+            return self._example_input
+        return batch_inputs(self.model, next(iter(self.train_loader), None))
+
+    # -- what the node calls ---------------------------------------------------------------
+
+    def _check_setup(self, *, private: bool) -> None:
+        """Compare model, optimiser and loader before the first training, and raise ConfigError if they do not belong together.
+
+        The constructor does not, because it also builds the model of a finished result. private: the job runs DP-SGD.
+        """
+        if self.__unoptimised is not None:
+            return
+        if not private and loaders.length(self.train_loader) == 0:  # DP-SGD draws its own batches
+            loaders.refuse_dropped(self.train_loader, self.num_examples())
+        if self.uses_our_loop:
+            checks.check_loop(self.optimizer, self.scheduler, private=private)
+        checks.check_scheduler(self.scheduler, self.model)
+        self.__unoptimised = checks.unoptimised_parameters(self.model, self._stateful.values())
+
+    @property
+    def uses_our_loop(self) -> bool:
+        """Whether it was given `loss`, and overrides neither `train` nor `train_model`."""
+        own = (getattr(getattr(self, name), "__func__", None) is not getattr(TorchLearner, name) for name in ("train", "train_model"))
+        return self.__loss is not None and not any(own)
+
+    def poisson_schedule(self) -> tuple[float, int]:
+        """Return the probability with which DP-SGD takes a row into a batch, and its steps in a round. The node calls this."""
+        return loop.poisson_schedule(self.model.train(), self.train_loader, self.optimizer)
+
+    def train_privately(self, mechanism: Sequence[Any], weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
+        """Train with DP-SGD. The node calls this in place of `train`, once its ledger has the entry, and for the trial, which it discards."""
+        self.__mechanism = mechanism
+        try:
+            return self.train(weights, round)
+        finally:
+            self.__mechanism = None
+
+    def evaluate_privately(self, weights: Arrays) -> tuple[int, int]:
+        """Return the held-out examples and the right answers among them. The node calls this in place of `evaluate`, and adds noise."""
+        from fog_learning.training.torch_learner.private_evaluation import count_correct
+
+        self._write(weights)
+        return count_correct(self.model.eval(), self.test_loader, self.__loss)
+
+    # -- moving tensors --------------------------------------------------------------------
+
+    def _shared(self) -> dict[str, torch.Tensor]:
+        """Looked up anew each time, because a module may replace a buffer instead of changing it."""
+        tensors = dict(self.model.named_parameters()) | dict(self.model.named_buffers())
+        return {name: tensors[name] for name in (*self._trainable, *self._statistics)}
+
+    def _read(self) -> Arrays:
+        return {name: _array(tensor) for name, tensor in self._shared().items()}
+
+    def _write(self, weights: Arrays) -> None:
+        shared = self._shared()
+        if different := sorted(shared.keys() ^ weights.keys()):
+            raise ValueError(f"these weights are of another model: only one of the two has {', '.join(different[:5])}")
+        with torch.no_grad():
+            for name, tensor in shared.items():
+                if weights[name].shape != tuple(tensor.shape):  # copy_ would broadcast
+                    raise ValueError(f"these weights are of another model: {name} has shape {weights[name].shape}, not {tuple(tensor.shape)}")
+                tensor.copy_(torch.from_numpy(np.require(weights[name], requirements=["C", "W"])))
+
+    def _state(self) -> dict[str, Any]:
+        return {name: each.state_dict() for name, each in self._stateful.items()}
+
+    def _load_state(self, state: Mapping[str, Any]) -> None:
+        for name, each in self._stateful.items():
+            each.load_state_dict(state[name])
+
+    def _check_unshared(self) -> None:
+        """A tensor that changes and is not shared would be missing from the result, and lost in a crash."""
+        for name, parameter in self.model.named_parameters():
+            if parameter.requires_grad and name not in self._initial:
+                raise ValueError(f"the parameter {name} was frozen when the TorchLearner was built, but is not now; unfreeze it before that")
+        buffers = dict(self.model.named_buffers())
+        for name, before in self._constants.items():
+            if before.shape != buffers[name].shape or not torch.allclose(before, buffers[name].to(before), rtol=0, atol=0, equal_nan=True):
+                raise ValueError(
+                    f"training changed the buffer {name}, which is not shared; list it in TorchLearner(statistics=[...]), "
+                    "or register it with persistent=False if it is a cache"
+                )
+
+    def _report_untrained(self, trained: Arrays, start: Arrays) -> None:
+        suspects = self._trainable if self.optimizer is None else self.__unoptimised or ()
+        unchanged = [name for name in suspects if np.array_equal(trained[name], start[name])]
+        remedy = "add them to it, or freeze them with requires_grad_(False), which also saves their traffic"
+        if unchanged and self.optimizer is not None:
+            warn(public(f"the optimiser lacks {checks.some_of(unchanged)}, so they are not trained; {remedy}"))
+        elif len(unchanged) < len(self._trainable) and (stuck := checks.with_gradients(self.model, unchanged)):
+            warn(f"{checks.some_of(stuck)} got gradients but did not change, so your optimiser probably lacks them; {remedy}")
+
+    def _count_batches(self, loader: Any) -> float:
+        """0 if unknown."""
+        if (length := loaders.length(loader)) is not None:
+            return length
+        return self.num_examples() / size if (size := getattr(loader, "batch_size", None)) else 0
+
+
+def _persistent_buffers(model: torch.nn.Module) -> dict[str, torch.Tensor]:
+    stored = model.state_dict().keys()
+    return {name: buffer for name, buffer in model.named_buffers() if name in stored}
+
+
+def _select_statistics(model: torch.nn.Module, buffers: Collection[str], patterns: Collection[str] | None) -> tuple[str, ...]:
+    if patterns is None:
+        return tuple(name for name in buffers if getattr(model.get_submodule(name.rpartition(".")[0]), "track_running_stats", False))
+    patterns = [patterns] if isinstance(patterns, str) else patterns
+    for pattern in patterns:
+        if not any(fnmatchcase(name, pattern) for name in buffers):
+            raise ValueError(f"statistics: {pattern!r} matches no buffer; the model has {', '.join(islice(buffers, 10)) or 'none'}")
+    return tuple(name for name in buffers if any(fnmatchcase(name, pattern) for pattern in patterns))
+
+
+def _array(tensor: torch.Tensor) -> np.ndarray[Any, Any]:
+    """A copy. Floats of 16 bits become float32: numpy has no bfloat16, and averaging and the codecs work in float32."""
+    dtype = torch.float32 if tensor.dtype in (torch.bfloat16, torch.float16) else tensor.dtype
+    return tensor.detach().to("cpu", dtype, copy=True, memory_format=torch.contiguous_format).numpy()
+
+
+def _detached(metrics: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value.item() if isinstance(value, torch.Tensor) and value.numel() == 1 else value for name, value in metrics.items()}
+
+
+# -- state dicts as arrays, without pickle -------------------------------------------------
+
+_SEQUENCES: Final = {"list": list, "tuple": tuple}
+
+
+def _pack(states: Mapping[str, Any]) -> Arrays:
+    """One array for each tensor, and STRUCTURE, in which whatever JSON lacks is a list that begins with its kind."""
+    arrays: Arrays = {}
+
+    def stored(array: np.ndarray[Any, Any]) -> str:
+        arrays[name := f"torch/{len(arrays)}"] = array
+        return name
+
+    def describe(value: Any, path: str) -> Any:
+        if isinstance(value, torch.Tensor):
+            return ["tensor", stored(_array(value)), str(value.dtype).removeprefix("torch.")]
+        if isinstance(value, np.ndarray | np.number | np.bool_):
+            return ["array" if isinstance(value, np.ndarray) else "scalar", stored(np.array(value))]
+        if value is None or isinstance(value, bool | int | float | str):
+            return value
+        if isinstance(value, Mapping):
+            items = [[describe(key, path), describe(each, f"{path}.{key}")] for key, each in value.items()]
+            return ["counter" if isinstance(value, Counter) else "dict", items]
+        if isinstance(value, list | tuple):
+            return ["list" if isinstance(value, list) else "tuple", [describe(each, path) for each in value]]
+        raise TypeError(f"keep_state cannot keep {path}, a {type(value).__name__}; it keeps tensors, numbers, text, and lists and dicts of these")
+
+    text = json.dumps({name: describe(state, name) for name, state in states.items()})
+    return arrays | {STRUCTURE: np.frombuffer(text.encode(), np.uint8).copy()}
+
+
+def _unpack(arrays: Arrays) -> dict[str, Any]:
+    """The state dicts, with copies of the arrays: an optimiser changes its tensors in place."""
+
+    def build(value: Any) -> Any:
+        match value:
+            case ["tensor", name, dtype]:
+                return torch.tensor(arrays[name], dtype=getattr(torch, dtype))
+            case ["array", name]:
+                return arrays[name].copy()
+            case ["scalar", name]:
+                return arrays[name][()]
+            case ["dict" | "counter" as kind, items]:
+                built = {build(key): build(each) for key, each in items}
+                return Counter(built) if kind == "counter" else built
+            case [kind, items]:
+                return _SEQUENCES[kind](map(build, items))
+        return value
+
+    return {name: build(state) for name, state in json.loads(arrays[STRUCTURE].tobytes()).items()}

@@ -1,0 +1,122 @@
+"""The loop of a TorchLearner that was given a loss: one epoch, plain or with DP-SGD. Also runs in the user's environment."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from copy import copy
+from functools import partial
+from importlib import import_module
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+from torch.utils.data import DataLoader, RandomSampler, SequentialSampler, default_collate
+
+from fog_common.disclosure import public
+from fog_common.errors import ConfigError
+from fog_learning.training.torch_learner.checks import required_arguments
+
+Loss = Callable[[Any, Any], Any]
+
+
+def epoch(model: nn.Module, loader: Any, loss: Loss, optimizer: Any, scheduler: Any, mechanism: Sequence[Any] | None) -> float | None:
+    """Train, and return the mean loss of the batches; None with a mechanism, under which it stays private."""
+    losses = []
+    if mechanism is None:
+        takes_closure = bool(required_arguments(optimizer.step))  # as L-BFGS does
+        for batch in loader:
+            backward = partial(_backward, model, loss, optimizer, batch)
+            if takes_closure:
+                value = optimizer.step(backward)
+            else:
+                value = backward()
+                optimizer.step()
+            losses.append(value.item())
+    else:
+        _private_steps(model, loader, loss, optimizer, mechanism)
+    mean = sum(losses) / len(losses) if losses else None
+    if isinstance(scheduler, ReduceLROnPlateau):
+        scheduler.step(math.inf if mean is None else mean)
+    elif scheduler is not None:
+        scheduler.step()
+    return mean
+
+
+def _backward(model: nn.Module, loss: Loss, optimizer: Any, batch: Any) -> Tensor:
+    optimizer.zero_grad()
+    value: Tensor = loss(*forward(model, batch))
+    value.backward()
+    return value
+
+
+def poisson_schedule(model: nn.Module, loader: Any, optimizer: Any) -> tuple[float, int]:
+    """Return the sampling rate and the steps that stand for one epoch. ConfigError if DP-SGD cannot train this model on this loader."""
+    from fog_learning.training.dp.row_norms import is_known_chain
+    from fog_learning.training.dp.sgd import refuse_batch_norm, require_opacus
+
+    require_opacus()
+    refuse_batch_norm(model)
+    if is_known_chain(model):
+        import_module("opacus")  # now, or the trial would take those seconds for the time of its steps
+    inside = {id(each) for each in model.parameters()}
+    for parameter in (each for group in optimizer.param_groups for each in group["params"]):
+        if parameter.requires_grad and id(parameter) not in inside:
+            raise ConfigError(
+                f"privacy.dp: the optimiser holds a parameter of shape {tuple(parameter.shape)} outside the model, which would get neither "
+                "clipping nor noise; make it an attribute of the model, or take it out of the optimiser"
+            )
+    if not reads_each_row_once(loader):
+        raise ConfigError(
+            "privacy.dp: the node draws the batches itself, so train_loader must be a DataLoader with batch_size and without a sampler; "
+            "choose rows with Subset"
+        )
+    return min(1.0, loader.batch_size / len(loader.dataset)), max(1, len(loader))
+
+
+def reads_each_row_once(loader: Any) -> bool:
+    """Return whether the node may take the rows from the loader's data set instead of its batches."""
+    plain = isinstance(loader, DataLoader) and loader.batch_size and type(loader.sampler) in (RandomSampler, SequentialSampler)
+    return bool(plain) and len(loader.sampler) == len(loader.dataset)
+
+
+def _private_steps(model: nn.Module, loader: Any, loss: Any, optimizer: Any, mechanism: Sequence[Any]) -> None:
+    from fog_learning.privacy.noise import Array, Mechanism
+    from fog_learning.training.dp.sgd import noisy_gradients
+
+    if type(loss).__module__ == nn.CrossEntropyLoss.__module__:  # the mean over one row would cancel its class weight
+        loss = copy(loss)
+        loss.reduction = "none"
+    # The user's own loss may use the weights, as a penalty does, and the user's own collate function may pad, sort or mix the rows.
+    of_torch = getattr(loss, "__module__", "") in (nn.CrossEntropyLoss.__module__, nn.functional.__name__)
+    separable = of_torch and loader.collate_fn is default_collate
+    items: dict[int, Any] = {}
+
+    def losses(rows: Array) -> Tensor:
+        items.update({row: loader.dataset[row] for row in rows.tolist() if row not in items})
+        outputs, targets = forward(model, loader.collate_fn([items[row] for row in rows.tolist()]))
+        if len(rows) == 1 or type(loss) in (nn.CrossEntropyLoss, nn.NLLLoss):  # others may broadcast one row's target over the batch
+            return loss(outputs, targets).reshape(len(rows), -1).mean(1)
+        return torch.stack([loss(*pair).mean() for pair in zip(outputs.split(1), targets.split(1), strict=True)])
+
+    parameters = [each for each in model.parameters() if each.requires_grad]
+    for gradients in noisy_gradients(model, losses, len(loader.dataset), Mechanism(*mechanism), separable=separable, loss=loss):
+        for parameter, gradient in zip(parameters, gradients, strict=True):
+            parameter.grad = gradient
+        optimizer.step()
+        model.zero_grad()
+        items.clear()
+
+
+def forward(model: nn.Module, batch: Any) -> tuple[Any, Tensor]:
+    """Return (outputs, targets)."""
+    if not isinstance(batch, tuple | list) or len(batch) != 2:
+        raise TypeError(public("with loss=, each batch must be a pair (inputs, targets); change the loader's collate_fn, or pass train=FUNCTION"))
+    (inputs, targets), device = batch, next(model.parameters()).device
+    if not (hasattr(inputs, "to") or isinstance(inputs, Mapping)) or not hasattr(targets, "to"):
+        raise TypeError(
+            public("with loss=, the inputs must be a tensor or a dict of tensors, and the targets a tensor; otherwise pass train=FUNCTION")
+        )
+    outputs = model(**{name: each.to(device) for name, each in inputs.items()}) if isinstance(inputs, Mapping) else model(inputs.to(device))
+    return outputs, targets.to(device)

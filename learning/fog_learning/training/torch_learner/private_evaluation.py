@@ -1,0 +1,59 @@
+"""The evaluation of a TorchLearner under `privacy.dp`: a count of right answers, which one row changes by at most 1.
+
+The user's evaluation function has no such bound, so it is not called. This module also runs in the user's environment.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from fog_common.errors import ConfigError
+from fog_learning.training.dp.row_isolation import isolated
+from fog_learning.training.seeding import seed_from_secret
+from fog_learning.training.torch_learner.loop import Loss, forward, reads_each_row_once
+
+
+def count_correct(model: nn.Module, loader: Any, loss: Loss | None) -> tuple[int, int]:
+    """Return (examples, right answers). The model gets one row at a time, because it or the loader's `collate_fn` may mix the rows of a batch.
+
+    Raises:
+        ConfigError: The loader is not a plain one, the model is no classifier, or its forward pass changes it.
+    """
+    if not reads_each_row_once(loader):
+        raise ConfigError(
+            "privacy.dp: the node counts the right answers itself, so test_loader must be a DataLoader with batch_size and without a sampler; "
+            "pass one, or set `evaluation: {where: none}`"
+        )
+    examples, correct = len(loader.dataset), 0
+    seed_from_secret(os.urandom(32))  # with a public seed, one row would shift the random transforms of all later ones
+    with torch.no_grad(), isolated(model) as reset:
+        for row in range(examples):
+            outputs, target = forward(model, loader.collate_fn([loader.dataset[row]]))
+            correct += _is_correct(outputs, target, loss)
+            reset()
+    return examples, correct
+
+
+def _is_correct(outputs: object, target: Tensor, loss: Loss | None) -> bool:
+    """An answer with NaN is wrong."""
+    if isinstance(outputs, Tensor) and target.numel() == 1:
+        if outputs.numel() > 1 and not target.is_floating_point():
+            return not outputs.isnan().any() and int(outputs.argmax()) == int(target)
+        if outputs.numel() == 1 and (threshold := _binary_threshold(loss)) is not None:
+            return not outputs.isnan().any() and (float(outputs) > threshold) == (float(target) > 0.5)
+    raise ConfigError(
+        "privacy.dp: federated evaluation counts a classifier's right answers, so it needs one score for each class and a class number as the "
+        "target, or one score and a binary cross-entropy of torch as the loss; for other models set `evaluation: {where: none}`"
+    )
+
+
+def _binary_threshold(loss: Loss | None) -> float | None:
+    """Return the score above which the answer is 1; None if this is not the loss of a binary classifier."""
+    if isinstance(loss, nn.BCEWithLogitsLoss) or loss is functional.binary_cross_entropy_with_logits:
+        return 0.0
+    return 0.5 if isinstance(loss, nn.BCELoss) or loss is functional.binary_cross_entropy else None

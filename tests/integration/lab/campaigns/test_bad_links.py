@@ -1,0 +1,87 @@
+"""The campaign of thin and flapping links, and that each of its oracles can fail."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from fog_common.bus.base import Received
+from fog_lab.campaigns import bad_links, chaos
+from fog_lab.campaigns.link_oracles import EXCHANGE_S, REJOIN_S, SLACK, RepeatCounter, carried_by
+from fog_lab.testbed.bad_link import Cycle, LinkSchedule
+from fog_learning.core.job_reader import job_from
+from fog_sim.links import LinkModel
+from fog_sim.network import Connection, Packet
+from support.few import few
+
+LINK = LinkModel(up_bytes_s=50_000, down_bytes_s=100_000, latency_s=0.04)
+STEADY = bad_links.Conditions(update_bytes=200_000, train_s=1.0, links={"node-1": LinkSchedule(LINK)})
+BLOB = random.Random(0).randbytes(400_000)
+
+
+@pytest.mark.parametrize(
+    ("name", "seed"),
+    few([("link-star", 2), ("link-tree", 100), ("link-replicas", 5), ("link-root", 0), ("link-tree-head", 4), ("link-compressed", 3)], 1, 3),
+)
+def test_a_job_ends_in_time_and_sends_nothing_twice(name: str, seed: int):
+    (played,) = chaos.link_campaign(seed, 1, name)
+    assert (played.violations, played.whole) == ((), True)
+
+
+def violations_with(monkeypatch: pytest.MonkeyPatch, scenario: str, copies: int) -> list[str]:
+    """The violations of a job on a steady link, in which each long message is published so many times."""
+    publish = Connection.publish
+
+    def faulty(self: Connection, topic: str, payload: bytes, qos: int = 0, retain: bool = False) -> None:
+        for _ in range(copies if len(payload) > 4000 and "/bulk~" in topic else 1):
+            publish(self, topic, payload, qos, retain)
+
+    monkeypatch.setattr(Connection, "publish", faulty)
+    return [text.split(" B")[0].rstrip("0123456789 ") for text in bad_links.play(0, bad_links.SCENARIOS[scenario], STEADY).violations]
+
+
+def test_a_sound_transport_has_no_violation(monkeypatch: pytest.MonkeyPatch):
+    assert violations_with(monkeypatch, "link-star", copies=1) == []
+
+
+def test_a_job_whose_chunks_never_arrive_makes_no_progress(monkeypatch: pytest.MonkeyPatch):
+    (violation,) = violations_with(monkeypatch, "link-star", copies=0)
+    assert violation.startswith("no progress")
+
+
+@pytest.mark.parametrize("scenario", ["link-star", "link-compressed"])
+def test_chunks_that_are_sent_twice_are_found_in_both_directions(monkeypatch: pytest.MonkeyPatch, scenario: str):
+    assert violations_with(monkeypatch, scenario, copies=2) == ["bytes twice: node-1 sent", "bytes twice: node-1 received"]
+
+
+def test_a_value_that_nobody_wrote_is_found():
+    backend = bad_links.SizedBackend(job_from(bad_links.STAR), {}, 1, model_bytes=4000)
+    content = backend.encode(backend.first_arrays())
+    backend.decode(content)
+    assert backend.violations == []
+    backend.decode(content[:2000] + bytes(100) + content[2100:])
+    assert len(backend.violations) == 1
+
+
+def send(counter: RepeatCounter, content: bytes, chunk_bytes: int, to: str = "cloud-1") -> None:
+    for at in range(0, len(content), chunk_bytes):
+        frame = f"head of {at} in {chunk_bytes}".encode() + content[at : at + chunk_bytes]
+        counter.record(Packet(Received(f"fog/v1/sim/to/cloud/{to}/node-1/bulk~job", frame), len(frame), "to", False))
+
+
+def test_the_same_bytes_are_recognised_in_chunks_of_another_size():
+    counter = RepeatCounter(by_receiver=True)
+    send(counter, BLOB[:300_000], 65_000)
+    send(counter, BLOB, 8000, to="node-2")
+    assert counter.repeated_bytes == 0, "another receiver needs them too"
+    send(counter, BLOB[100_000:], 8000)
+    assert 0.9 * 200_000 < counter.repeated_bytes <= 200_000
+
+
+def test_only_the_time_in_which_the_link_is_usable_counts_towards_a_deadline():
+    needed_s = EXCHANGE_S + SLACK * (20 + 10)
+    assert carried_by(LinkSchedule(LINK), 5.0, 1e6, 1e6) == 5.0 + needed_s
+    flapping = LinkSchedule(LINK, (Cycle(needed_s - 10, 3600.0), Cycle(1.0, 100.0)))
+    third_window = needed_s - 10 + 3600.0 + 1.0 + 100.0
+    assert carried_by(flapping, 0.0, 1e6, 1e6) == pytest.approx(third_window + flapping.handshake_s + REJOIN_S + 10)

@@ -1,0 +1,35 @@
+"""The book of nodes that exchange outputs finds planted bugs."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from fog_lab.campaigns import chaos
+from fog_learning.research.distill.machines import ConsensusServer, Student
+from fog_sim.faults import Fault, Schedule
+
+SHORT = replace(chaos.DISTILLED, job={**chaos.DISTILLED.job, "train": {"rounds": 6}, "stragglers": {}})
+CRASH = Schedule([Fault(5.0, "kill_worker", "node-2", 1.0)])
+
+
+def violations() -> str:
+    return "; ".join(chaos.play(1, CRASH, SHORT)[0].violations)
+
+
+def test_a_model_survives_a_crash_and_the_book_misses_one_that_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert violations() == ""
+    monkeypatch.setattr(Student, "own_before", lambda student, number: student.grown if number != 3 else None)
+    assert "has lost the model whose update counted in round 2" in violations()
+
+
+def test_the_book_misses_a_slot_that_the_consensus_does_not_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    add = ConsensusServer._add
+
+    def misnamed(*arguments: Any) -> Any:
+        return replace(add(*arguments), numbers={"slot": 0, "rows": 0})
+
+    monkeypatch.setattr(ConsensusServer, "_add", misnamed)
+    assert "names the slots [0] is not the sum" in violations()

@@ -1,0 +1,29 @@
+"""The book of dual ascent sees what it is there for."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from fog_lab.campaigns.chaos import RELATED, play
+from fog_learning.research.fmtl.ops import relations
+from fog_sim.faults import Schedule
+
+
+def test_a_server_that_adds_sums_up_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    real = relations.take_sums
+
+    def adding(backend: Any, task: str, inputs: dict[str, Any], numbers: Any) -> Any:
+        outputs, measured = real(backend, task, inputs, numbers)
+        outputs["sums"]["sums"] += inputs["sums"]["sums"]
+        return outputs, measured
+
+    monkeypatch.setattr(relations, "take_sums", adding)
+    assert any("were not made in one round" in text for text in play(0, Schedule(), RELATED)[0].violations)
+
+
+def test_steps_that_ignore_the_other_nodes_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    real = relations._call
+    monkeypatch.setattr(relations, "_call", lambda model, total, reach: real(model, total, reach / 50))
+    assert any("dual objective has fallen" in text for text in play(0, Schedule(), RELATED)[0].violations)

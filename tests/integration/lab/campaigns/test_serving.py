@@ -1,0 +1,35 @@
+"""The campaign against a job that serves: a few of its schedules, and that its books notice defects."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from fog_agent.daemon import file_cache
+from fog_coordinator.state.serving import rollout
+from fog_lab.campaigns import chaos, serving
+from fog_learning.methods.serve.backlog import Caller
+from fog_learning.methods.serve.entry import EntryTask
+from fog_sim.faults import Schedule
+from support.few import few
+
+DEFECTS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
+    "a wrong answer": lambda patch: patch.setattr(Caller, "key", property(lambda caller: caller.id)),
+    "an answer of a bad version": lambda patch: patch.setattr(rollout, "failed_gates", lambda *_: []),
+    "no end": lambda patch: patch.setattr(EntryTask, "_admit", lambda *_: []),
+    "from byte 0": lambda patch: patch.setattr(file_cache, "KEEP_UNUSED", 0),
+}
+
+
+@pytest.mark.parametrize("seed", few([5, 6, 7], 1, 1))
+def test_a_job_serves_and_rolls_out_under_faults(seed: int):
+    (played,) = chaos.serving_campaign(seed, 1)
+    assert played.violations == () and played.requests[1] > 100
+
+
+@pytest.mark.parametrize("violation", DEFECTS)
+def test_the_books_notice(violation: str, monkeypatch: pytest.MonkeyPatch):
+    DEFECTS[violation](monkeypatch)
+    monkeypatch.setattr(serving, "LIMIT_S", 60.0)
+    assert any(violation in str(serving.ServingRun(seed, Schedule()).play().violations) for seed in range(4, 12))

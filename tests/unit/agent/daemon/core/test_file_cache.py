@@ -1,0 +1,138 @@
+"""The agent's stored files: what its workers are told, which files stay, and how often it tries."""
+
+from __future__ import annotations
+
+import contextlib
+
+from msgspec.structs import replace
+
+from fog_agent.daemon.core import AgentCore
+from fog_agent.daemon.effects import AssignWorker, SendFileFrame, UnsealPieces
+from fog_agent.daemon.file_cache import GIVE_WAY_S, KEEP_UNUSED
+from fog_agent.daemon.supervisor import DAY_S, AgentLimits
+from fog_agent.shared.policy import DayLimits, Policy
+from fog_common.files.sealed import PieceOpener, PieceSeal, open_spool
+from fog_common.files.sending import PieceSender
+from fog_common.files.store import SPARE_BYTES, MemoryFiles
+from fog_common.identity.authority import Authority
+from fog_common.wire.control.messages import TaskState
+from fog_common.wire.serving.deployment import Deployment, Export, Release, ServingState
+from support.agent_core import COORDINATOR, PROFILE, desired, ready, wanted
+from support.identities import keyring
+from support.serving import SIGNATURE
+
+SIZE = 100_000
+
+
+class Serving:
+    """An agent, and a coordinator with a file for each of ten versions that is silent about a file which it lacks."""
+
+    def __init__(self, policy: Policy = Policy(), certificate: bytes = b"") -> None:
+        self.source, self.disk, self.sender = MemoryFiles(), MemoryFiles(), PieceSender()
+        self.files = [self.source.put(bytes([version]) * SIZE) for version in range(10)]
+        limits = AgentLimits(heartbeat_s=1000.0, policy=policy, sealed_only=bool(certificate))
+        self.core = AgentCore("pi-1", "n1", replace(PROFILE, certificate=certificate), limits, files=lambda: self.disk)
+        self.seal: PieceSeal | None = None
+        self.children: list[str] = []
+        """Digests of the spools that are to be opened."""
+        self.core.on_connected(0.0)
+        self.now, self.sent_bytes = 0.0, 0
+        self.told: list[bool] = []
+        """`present` of the active version, each time that a worker hears of it."""
+
+    def deploy(self, *versions: int, attempt: int = 0) -> Serving:
+        releases = [Release(version, Export("float32", self.files[version], SIGNATURE)) for version in versions]
+        job = replace(wanted("s"), deployment=Deployment("m", *releases, attempt=attempt))
+        self.core.on_message(desired(int(self.now) + 1, job), COORDINATOR, self.now)
+        return self.wait(1.0)
+
+    def wait(self, seconds: float) -> Serving:
+        until = self.now + seconds
+        while (effects := self.core.take()) or self.now < until:
+            self.told += [effect.desired.deployment.active.present for effect in effects if isinstance(effect, AssignWorker)]
+            self.children += [effect.digest for effect in effects if isinstance(effect, UnsealPieces)]
+            for payload in [effect.payload for effect in effects if isinstance(effect, SendFileFrame)]:
+                with contextlib.suppress(FileNotFoundError):
+                    for frame in self.sender.on_frame(self.now, None, payload, self.source.read, seal=self.seal):
+                        self.sent_bytes += len(frame)
+                        self.core.on_file_frame(frame, self.now)
+            if not effects:
+                self.now = max(self.now, min(self.core.next_timer(), until))
+                self.core.on_timer(self.now)
+        return self
+
+    @property
+    def held(self) -> list[int]:
+        return [version for version, file in enumerate(self.files) if self.disk.size(file.digest)]
+
+
+def test_the_files_that_were_used_last_stay_and_a_rollback_fetches_nothing():
+    node = Serving()
+    for version in range(1, 9):
+        node.deploy(0, version)
+    assert node.deploy(9).held == [0, 6, 7, 8, 9] and len(node.held) == KEEP_UNUSED + 1
+    assert node.deploy(0).told[-1] and node.sent_bytes // SIZE == 10
+
+
+def test_unused_files_make_room_on_a_full_disk_and_used_ones_do_not():
+    node = Serving().deploy(1).deploy(2)
+    node.disk.capacity_bytes = SPARE_BYTES + 2 * SIZE
+    assert node.deploy(2, 3).held == [2, 3]
+    node.disk.capacity_bytes = 0
+    assert node.deploy(2, 4).wait(1000.0).held == [2]
+    node.disk.capacity_bytes = 1 << 30
+    assert node.wait(60.0).held == [2, 4]
+
+
+def test_a_file_that_does_not_load_is_checked_and_fetched_again():
+    node = Serving().deploy(1)
+    node.disk.contents[node.files[1].digest] = b"rot"
+    failed = TaskState("entry-pi-1", 1, serving=ServingState(failed={1: "damaged"}))
+    node.core.on_worker_state("s", ready("s", 1, tasks=(failed,)), True, node.now)
+    assert node.wait(10.0).told == [False, True, False, True] and node.disk.size(node.files[1].digest) == SIZE
+
+
+def test_a_file_that_is_lost_is_back_for_the_next_worker():
+    node = Serving().deploy(1)
+    node.disk.contents.clear()
+    node.core.on_worker_exited("s", 1, -9, node.now)
+    assert node.wait(10.0).held == [1] and node.told[-1]
+
+
+def test_wrong_bytes_never_count_and_are_fetched_ever_more_rarely_until_a_new_rollout():
+    node = Serving()
+    node.source.contents[node.files[1].digest] = bytes(SIZE)
+    assert node.deploy(1, 2).wait(3000.0).held == [2] and not any(node.told)
+    assert node.sent_bytes // SIZE <= 12
+    node.source.put(b"\1" * SIZE)
+    assert node.deploy(1, attempt=1).told[-1]
+
+
+def test_a_file_of_which_nothing_comes_holds_up_no_other():
+    node = Serving()
+    node.source.delete(node.files[1].digest)
+    assert node.deploy(1, 2).wait(GIVE_WAY_S + 20.0).held == [2]
+
+
+def test_a_sealed_file_counts_once_one_child_has_opened_it():
+    authority = Authority.new("main")
+    keys = keyring(authority, "pi-1")
+    node = Serving(certificate=keys.certificate)
+    digest = node.files[1].digest
+    assert not node.deploy(1).disk.names(), "plain pieces are refused"
+    node.seal = PieceSeal(keyring(authority, "coordinator", "coordinator"), keys.own)
+    assert node.wait(10.0).children == [digest]
+    node.core.on_unsealed(node.children.pop(), "killed", node.now)
+    assert not node.disk.names() and "killed" in node.core._supervisor.states(node.now)[0].fetching[0].why
+    assert node.wait(10.0).deploy(2).deploy(1).children == [digest, node.files[2].digest] and not any(node.told)
+    sent_bytes = node.sent_bytes
+    open_spool(node.disk, digest, PieceOpener(keys))
+    node.core.on_unsealed(digest, "", node.now)
+    assert node.wait(1.0).told[-1] and node.held == [1] and node.sent_bytes == sent_bytes
+
+
+def test_the_policy_holds_for_files():
+    assert Serving(Policy(jobs=("other",))).deploy(1).sent_bytes == 0
+    node = Serving(Policy(day=DayLimits(bytes=1.5 * SIZE)))
+    assert node.deploy(1, 2).wait(DAY_S / 2).held == [1]
+    assert node.wait(DAY_S).held == [1, 2]

@@ -1,0 +1,46 @@
+"""What a node has to say about itself goes to its log and, with its profile, to the coordinator."""
+
+from __future__ import annotations
+
+from fog_agent.daemon.core import AgentCore
+from fog_agent.daemon.effects import Say, Speak
+from fog_common.wire.control import messages
+from fog_common.wire.control.messages import MOST_WARNINGS, WARNING_LENGTH, Announce
+from support.agent_core import PROFILE, fresh
+
+
+def told(core: AgentCore, now: float) -> tuple[list[str], list[tuple[str, ...]]]:
+    """(warnings in the log, the warnings of each announcement as the coordinator decodes them)."""
+    core.on_timer(now)
+    effects = core.take()
+    spoken = [messages.decode(messages.encode(effect.message)) for effect in effects if isinstance(effect, Speak)]
+    logged = [effect.text for effect in effects if isinstance(effect, Say) and effect.warning]
+    return logged, [message.profile.warnings for message in spoken if isinstance(message, Announce)]
+
+
+def test_a_warning_is_told_once_and_stays_until_it_is_withdrawn():
+    core = fresh()
+    core.on_warning("disk", "the disk is full", 2.0)
+    assert told(core, 2.1) == (["the disk is full"], [("the disk is full",)])
+    core.on_warning("disk", "the disk is full", 2.2)
+    core.on_warning("energy", "", 2.2)
+    core.on_profile(PROFILE)
+    assert told(core, 2.3) == ([], []) and core.profile.warnings == ("the disk is full",)
+    core.on_warning("disk", "", 2.4)
+    assert told(core, 2.5) == ([], [()])
+
+
+def test_a_warning_from_before_the_connection_goes_out_with_the_first_announcement():
+    core = fresh(connected=False)
+    core.on_warning("policy", "a list is empty", 0.0)
+    core.on_connected(1.0)
+    assert told(core, 2.0) == (["a list is empty"], [("a list is empty",)])
+
+
+def test_no_number_or_kind_of_warnings_spoils_the_announcement():
+    core = fresh()
+    for number in range(MOST_WARNINGS + 1):
+        core.on_warning(f"sensor {number}", f"{number}\x1b[2J\n\udc80" + "é" * WARNING_LENGTH, 2.0)
+    logged, (announced,) = told(core, 2.1)
+    assert len(logged) == MOST_WARNINGS + 1 and len(announced) == MOST_WARNINGS
+    assert all(text.isprintable() and len(text) == WARNING_LENGTH for text in announced)

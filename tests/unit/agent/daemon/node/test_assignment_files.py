@@ -1,0 +1,62 @@
+"""The stored assignments come back as they were written, or not at all."""
+
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from fog_agent.daemon.assignments import Stored
+from fog_agent.daemon.node import assignment_files
+from fog_agent.daemon.node.assignment_files import AssignmentFiles
+from fog_common.compat.formats import FORMAT, FormatError
+from fog_common.wire.control.retained_jobs import JobEnd
+from support.agent_core import wanted
+
+TABLE = replace(wanted("a"), spec={"z": {2: 1.0, 1: b"x"}, "a": 1})
+ENDS = (JobEnd("b", 3.0),)
+
+
+@pytest.fixture
+def files(tmp_path: Path) -> AssignmentFiles:
+    files = AssignmentFiles(tmp_path, "main", "pi-1")
+    assert files.read() == Stored() and files.write_table("a", None) == ""
+    assert (files.write_table("a", TABLE), files.write_ends(ENDS)) == ("", "")
+    return files
+
+
+def test_a_table_comes_back_as_it_was_signed(files: AssignmentFiles):
+    assert repr(files.read()) == repr(Stored((TABLE,), ENDS))
+
+
+@pytest.mark.parametrize("damage", [lambda data: b"", lambda data: data[:-1], lambda data: data.replace(b"server", b"serves")])
+def test_a_damaged_file_is_set_aside_and_the_others_count(files: AssignmentFiles, tmp_path: Path, damage):
+    path = tmp_path / "assignments" / "a"
+    path.write_bytes(damage(path.read_bytes()))
+    assert files.read() == files.read() == Stored((), ENDS)
+    assert sorted(os.listdir(path.parent)) == ["a.damaged", "jobs.ended"]
+
+
+@pytest.mark.parametrize(("fleet", "node"), [("other", "pi-1"), ("main", "pi-2")])
+def test_the_files_of_a_former_name_or_fleet_do_not_count(files: AssignmentFiles, tmp_path: Path, fleet: str, node: str):
+    assert AssignmentFiles(tmp_path, fleet, node).read() == Stored()
+
+
+def test_a_newer_format_is_refused_and_left_alone(files: AssignmentFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(assignment_files, "FORMAT", FORMAT + 1)
+    files.write_table("a", TABLE)
+    with pytest.raises(FormatError, match=f"assignments/a has format version {FORMAT + 1}"):
+        files.read()
+    assert (tmp_path / "assignments" / "a").exists()
+
+
+def test_a_full_disk_keeps_the_old_table_and_leaves_no_draft(files: AssignmentFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    def full(descriptor: int) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(os, "fsync", full)
+    assert files.write_table("a", wanted("a", view=2)) == "No space left on device"
+    assert files.read().tables == (TABLE,) and sorted(os.listdir(tmp_path / "assignments")) == ["a", "jobs.ended"]

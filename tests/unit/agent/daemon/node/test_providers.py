@@ -1,0 +1,41 @@
+"""The key `providers`, and what `fog-agent check` says of it."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from fog_agent.daemon.node import providers
+from fog_agent.shared.config import load_config
+from fog_common.errors import ConfigError
+
+
+@pytest.mark.parametrize(
+    ("value", "said"),
+    [
+        ("[azure]", "providers.*azure"),
+        ("[AzureExecutionProvider, cpu]", "tensorrt"),
+        ("[cdua]", "cuda"),
+        ("[]", "name one or more"),
+        ("[cpu, cuda]", "only as the last"),
+        ("[cuda, cuda]", "each once"),
+    ],
+)
+def test_a_wrong_list_is_refused(tmp_path: Path, value: str, said: str):
+    (file := tmp_path / "agent.yaml").write_text(f"node: a\nproviders: {value}\n")
+    with pytest.raises(ConfigError, match=said):
+        load_config(file)
+
+
+def test_check_fails_only_for_a_provider_that_the_file_names(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(providers, "run_module", lambda *_: (json.dumps({"tensorrt": "no libnvinfer", "cuda": ""}).encode(), ""))
+    assert providers.providers_text(None) == "cuda, cpu; tensorrt does not work: no libnvinfer"
+    with pytest.raises(ConfigError, match="providers: tensorrt does not work: no libnvinfer"):
+        providers.providers_text(["tensorrt", "cuda"])
+
+
+@pytest.mark.thorough
+def test_the_usual_build_has_only_the_cpu():
+    assert providers.providers_text(None).startswith("cpu; this build of ONNX Runtime has no accelerator")

@@ -1,0 +1,167 @@
+"""Clients that send too much, too slowly, or too many at once."""
+
+import contextlib
+import select
+import threading
+import tracemalloc
+import zlib
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from support.mirror import INFER, body, fetch, head, heard, mirror, sent
+
+HOLD = body({"id": "hold"})
+
+
+def posted(url, content):
+    return sent(url, head(f"Content-Length: {len(content)}") + content)
+
+
+def ended(connection) -> bool:
+    with connection, contextlib.suppress(ConnectionError):
+        return connection.recv(1) == b""
+    return True
+
+
+def bomb(window_bits: int) -> bytes:
+    """The first gigabyte of a stream of zeros."""
+    packer = zlib.compressobj(9, wbits=window_bits)
+    first, further = (packer.compress(bytes(1 << 20)) + packer.flush(zlib.Z_FULL_FLUSH) for _ in range(2))
+    return first + further * 1023
+
+
+@pytest.mark.parametrize("way", ["declared", "chunked", "gzip", "deflate"])
+def test_a_gigabyte_is_refused_without_being_held(way):
+    if way == "declared":
+        lines, pieces = ["Content-Length: 1000000000"], [bytes(100_000)] * 10_000
+    elif way == "chunked":
+        lines, pieces = ["Transfer-Encoding: chunked"], [b"%x\r\n%b\r\n" % (100_000, bytes(100_000))] * 10_000
+    else:
+        pieces = [bomb(31 if way == "gzip" else 15)]
+        lines = [f"Content-Encoding: {way}", f"Content-Length: {len(pieces[0])}"]
+    with mirror(max_body_mb=2, client_timeout_s=600) as served:
+        tracemalloc.start()
+        try:
+            connection = sent(served.url, head(*lines))
+            for number, piece in enumerate(pieces):
+                connection.sendall(piece)
+                if number > 500 and select.select([connection], [], [], 0)[0]:  # a client that looks at the answer late
+                    break
+            status, answer = heard(connection)
+            assert tracemalloc.get_traced_memory()[1] < 6e6
+        finally:
+            tracemalloc.stop()
+        assert status == 413 and "2 MB" in answer["error"] and fetch(served.url, INFER, body())[0] == 200
+
+
+@pytest.mark.parametrize(
+    ("content", "status"),
+    [
+        (head("Content-Length: 1000000000", "Expect: 100-continue"), 413),
+        (b"\x16\x03\x01 hello", 400),
+        (head("Content-Length: -1"), 400),
+        (head("Transfer-Encoding: chunked") + b"zz\r\n", 400),
+        (b"GET /" + b"a" * 20_000, 431),
+        (head("a: " + "b" * 20_000), 431),
+        (head(*["a: b"] * 200), 431),
+    ],
+    ids=range(7),
+)
+def test_errors_of_http_itself_are_json_and_counted(content, status, caplog):
+    with mirror() as served:
+        got, answer = heard(sent(served.url, content))
+        assert (got, list(answer)) == (status, ["error"]) and fetch(served.url, "/v2/health/live")[0] == 200
+    assert served.counters["requests"] == 1 and not caplog.records
+
+
+def test_a_flood_on_one_connection_ends_it():
+    with mirror() as served:
+        assert ended(sent(served.url, (head(f"Content-Length: {len(HOLD)}") + HOLD) * 100))
+
+
+def test_slow_clients_are_dropped_and_a_slow_model_is_waited_for():
+    with mirror(client_timeout_s=0.5) as served:
+        patient = posted(served.url, HOLD)
+        no_body, silent, dripping = (sent(served.url, content) for content in (head("Content-Length: 9"), b"", b"GET /"))
+        with contextlib.suppress(ConnectionError):
+            while not select.select([dripping], [], [], 0.01)[0]:
+                dripping.send(b"a")
+        assert ended(silent) and ended(dripping) and heard(no_body)[0] == 408
+        served.held.get(timeout=60)()
+        assert heard(patient)[0] == 200
+
+
+def test_silent_connections_give_way_and_busy_ones_do_not():
+    with mirror(max_connections=2, client_timeout_s=600) as served:
+        silent = [sent(served.url, b"GET") for _ in range(20)]
+        busy = [(posted(served.url, HOLD), served.held.get(timeout=60)) for _ in range(2)]
+        assert all(map(ended, silent))
+        status, answer = heard(sent(served.url, b""))
+        assert status == 503 and "http.max_connections" in answer["error"]
+        for connection, reply in busy:
+            reply()
+            assert heard(connection)[0] == 200
+
+
+@pytest.mark.parametrize("chunked", [False, True])
+def test_an_offer_of_another_protocol_is_ignored(chunked):
+    offer, content = ("Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAMAAABkAAQCAAAAAAIAAAAA"), body()
+    first = head(*offer, "Transfer-Encoding: chunked" if chunked else f"Content-Length: {len(content)}")
+    rest = b"%x\r\n%b\r\n0\r\n\r\n" % (len(content), content) if chunked else content
+    with mirror() as served:
+        plain = heard(posted(served.url, content))
+        assert plain[0] == 200 and heard(sent(served.url, first + rest)) == plain
+        late = sent(served.url, first)
+        assert fetch(served.url, "/v2/health/live")[0] == 200  # by now the server has read the head
+        late.sendall(rest)
+        assert heard(late) == plain
+
+
+def test_a_body_may_begin_with_a_byte_order_mark():
+    with mirror() as served:
+        assert heard(posted(served.url, b"\xef\xbb\xbf" + body())) == heard(posted(served.url, body()))
+
+
+def test_large_bodies_wait_for_the_budget_and_keep_no_small_one_out():
+    with mirror(max_body_mb=0.1, client_timeout_s=600) as served:
+        busy = [(posted(served.url, HOLD.ljust(100_000)), served.held.get(timeout=60)) for _ in range(2)]
+        waiting = posted(served.url, body().ljust(100_000))
+        assert fetch(served.url, INFER, body().ljust(1000))[0] == 200 and not select.select([waiting], [], [], 0)[0]
+        for connection, reply in busy:
+            reply()
+            heard(connection)
+        assert heard(waiting)[0] == 200
+
+
+def test_sixteen_large_requests_at_once_are_all_answered():
+    with mirror(client_timeout_s=600) as served, ThreadPoolExecutor(16) as clients:
+        assert list(clients.map(lambda _: fetch(served.url, INFER, body().ljust(1_200_000))[0], range(32))) == [200] * 32
+
+
+def test_an_unread_answer_counts_against_the_budget_until_its_connection_ends(monkeypatch):
+    monkeypatch.setattr("fog_agent.worker.http.routes.encode_answer", lambda *parts: (bytes(40_000_000) if parts[2].id else b"{}", []))
+    with mirror(client_timeout_s=600) as served:
+        with posted(served.url, body({"id": "long"})) as deaf:
+            deaf.recv(1)
+            waiting = posted(served.url, body().ljust(100_000))
+            assert fetch(served.url, INFER, body())[0] == 200 and not select.select([waiting], [], [], 0)[0]
+        assert heard(waiting)[0] == 200
+
+
+def test_a_request_that_gets_no_turn_in_time_may_be_repeated():
+    with mirror(max_body_mb=0.1, client_timeout_s=1) as served:
+        busy = [(posted(served.url, HOLD.ljust(100_000)), served.held.get(timeout=60)) for _ in range(2)]
+        assert fetch(served.url, INFER, body().ljust(100_000))[0] == 503
+        for connection, reply in busy:
+            reply()
+            heard(connection)
+
+
+def test_an_open_request_is_answered_while_the_server_closes(monkeypatch):
+    monkeypatch.setattr("fog_agent.worker.http.server.GRACE_S", 60.0)
+    with mirror() as served:
+        idle, connection = sent(served.url, b""), posted(served.url, HOLD)
+        reply = served.held.get(timeout=60)
+        threading.Thread(target=lambda: ended(idle) and reply()).start()
+    assert heard(connection)[0] == 200

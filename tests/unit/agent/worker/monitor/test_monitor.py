@@ -1,0 +1,231 @@
+"""Drift, capture and labels on one node."""
+
+import contextlib
+import json
+import re
+import sqlite3
+import threading
+import time
+from collections import Counter
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from fog_agent import app
+from fog_agent.shared.capture_config import CapturePolicy
+from fog_agent.worker.monitor.capture_store import expire_stores
+from fog_agent.worker.monitor.feedback import Feedback
+from fog_agent.worker.monitor.training_snapshot import frozen_copy
+from fog_agent.worker.request_errors import HttpError
+from fog_common.wire.serving.deployment import Deployment, Release
+from fog_common.wire.serving.monitoring import LabelCounts
+from fog_learning.serving.inference.answered import AnsweredSample
+from fog_learning.serving.inference.arrays import tensor_array
+from fog_learning.serving.inference.messages import InferTensor
+from fog_learning.serving.inference.scores import softmax
+from fog_learning.training.captured import CAPTURED
+from fog_learning.training.learner import Context
+from support.loops import MonitoredNode
+from support.serving import SIGNATURE, standin_version
+
+ROWS = np.random.default_rng(0).normal(size=(2000, 4)).astype(np.float32)
+
+
+@pytest.fixture
+def node(tmp_path):
+    return MonitoredNode(tmp_path)
+
+
+def results(node, *given, sender=""):
+    return [each.result for each in node.store.label(given, sender)]
+
+
+def label_all(node):
+    node.store.label([Feedback(row.key, row.answer) for row in node.store.rows()])
+
+
+def days_later(monkeypatch, days):
+    monkeypatch.setattr("fog_agent.worker.monitor.capture_store.time", SimpleNamespace(time=lambda: time.time() + days * 86_400))
+
+
+def test_nothing_is_kept_without_consent(tmp_path):
+    (node := MonitoredNode(tmp_path, models=("other",))).answer(ROWS, "a")
+    with pytest.raises(HttpError, match=r"policy\.capture\.models"):
+        node.monitor.feedback(b"{}")
+    assert not (tmp_path / "captured").exists() and node.state().capture is None and node.state().drift.windows == 4
+
+
+def test_half_of_the_rows_are_the_least_sure_and_count_for_no_accuracy(tmp_path):
+    (node := MonitoredNode(tmp_path, rows_per_minute=200)).answer(ROWS, "a")
+    rows = node.store.rows()
+    unsure = [row.confidence for row in rows if row.use == "unsure"]
+    assert (len(rows), len(unsure)) == (200, 100) and max(unsure) <= np.sort(softmax(ROWS[:, :3]).max(1))[199]
+    stored = node.store.inputs(row.key for row in rows)
+    assert all(stored[row.key][0].data == ROWS[row.row].tobytes() and row.answer == "abc"[ROWS[row.row, :3].argmax()] for row in rows)
+    node.store.label([Feedback(row.key, "a" if row.use == "unsure" else row.answer) for row in rows])
+    assert (node.state().capture.judged, node.state().capture.accuracy) == (100, 1.0)
+    node.version = 2
+    assert node.state().capture.accuracy is None
+
+
+def test_each_kind_of_feedback_gets_its_status(node, monkeypatch):
+    threading.Thread(target=lambda: [task() for task in iter(node.monitor._tasks.get, None)], daemon=True).start()  # no tick races with `answer`
+
+    def sent(**body):
+        status, reply = node.monitor.feedback(json.dumps({"id": 7, "label": "a"} | body).encode()).result(60)
+        return status, json.loads(reply)["result"]
+
+    with contextlib.closing(node.monitor):
+        assert sent() == (404, "unknown_id")
+        node.answer(ROWS[:1], "7", tick=False)
+        assert [sent(label="z"), sent(), sent(), sent(label="b")] == [(422, "unknown_class"), (200, "accepted"), (200, "repeated"), (409, "conflict")]
+        assert sent(label=" B", replace=True) == (200, "accepted") and node.store.rows()[0].label == "b"
+        days_later(monkeypatch, 31)
+        assert sent() == (410, "expired") and ROWS[0].tobytes() not in node.store.file.read_bytes()
+
+
+@pytest.mark.parametrize("body", [b"", b"\xff", b'{"id": "a"}', b'{"id": "a", "label": "a", "row": -1}', b"[" * 9999, b" " * 300_000], ids=len)
+def test_malformed_feedback_is_refused(node, body):
+    with pytest.raises(HttpError, match=r"expected JSON|send fewer"):
+        node.monitor.feedback(body)
+
+
+def test_a_label_reaches_no_other_row_with_the_same_id(tmp_path):
+    node = MonitoredNode(tmp_path, rows_per_minute=4)
+    node.answer(ROWS[:1], "1", "cam-1")
+    node.answer(ROWS[1:2], "1", "cam-2")
+    node.answer(ROWS[2:4], "x" * 100)
+    node.answer(ROWS[4:5], "1", "cam-2")  # beyond the rate
+    assert results(node, Feedback("1", "a"), Feedback("1", "b", device="cam-1"), sender="cam-2") == ["unknown_id", "accepted"]
+    assert results(node, Feedback("x" * 100, "a"), Feedback("x" * 100, "c", row=1)) == ["unknown_id", "accepted"]
+    assert [row.label for row in node.store.rows()] == ["c", None, None, "b"]
+
+
+def test_of_two_requests_with_one_id_in_a_second_the_newer_has_it(node):
+    node.answer([[1, 0, 0, 0]], "1", tick=False)
+    node.answer([[0, 1, 0, 0]], "1")
+    assert {row.answer: row.id for row in node.store.rows()} == {"a": None, "b": "1"}
+
+
+def test_the_rows_of_one_second_are_stored_in_their_order(node):
+    for id in "abcdefgh":
+        node.answer(ROWS[:1], id, tick=id == "h")
+    assert "".join(row.id for row in node.store.rows()) == "hgfedcba"
+
+
+def test_the_sample_is_bounded_and_prefers_no_place_in_a_burst():
+    places = Counter()
+    for second in range(4000):
+        sample = AnsweredSample(4, 16 * second)
+        for at in range(16):
+            sample.offer(1, "", str(at), (), ())
+        places.update(each.id for each in sample.requests(1))
+    assert places.total() == 16_000 and all(900 < count < 1100 for count in places.values())
+    sample = AnsweredSample(100)
+    for _ in range(10):
+        sample.offer(1, "", "", (InferTensor("x", "UINT8", (3 << 20,), bytes(3 << 20)),), ())
+    assert len(sample.requests(1)) == 2
+
+
+def test_a_full_store_keeps_its_labels_and_takes_new_rows(tmp_path):
+    (node := MonitoredNode(tmp_path, max_mb=1)).answer(ROWS[:100], "first")
+    label_all(node)
+    for at in range(4):
+        node.answer(ROWS, str(at))
+    assert 900_000 < node.state().capture.size_bytes <= 1_000_000 and node.state().capture.labelled == 100
+    assert node.store.file.stat().st_size < 1_100_000 and node.store.file.stat().st_mode & 0o077 == 0
+    label_all(node)
+    node.answer(ROWS[:200], "new")
+    assert len(node.store.rows("unlabelled")) == 200
+
+
+def test_a_full_disk_or_a_damaged_file_stops_only_the_capture(node, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=0))
+        node.answer(ROWS[:500], "a")
+        assert "make room" in node.state().capture.problem
+    node.answer(ROWS[:1], "b")
+    assert (node.state().capture.rows, node.state().capture.problem) == (1, "")
+    node.store.file.write_bytes(b"x" * 5000)
+    node.answer(ROWS[:500], "c")
+    assert "--erase-all" in node.state().capture.problem and node.state().drift.windows == 2
+    node.store.erase_all()
+    node.answer(ROWS[:1], "d")
+    assert node.state().capture.problem == ""
+
+
+def test_the_store_of_a_later_release_is_left_alone(node):
+    node.answer(ROWS[:1])
+    with contextlib.closing(sqlite3.connect(node.store.file)) as database:
+        database.execute("PRAGMA user_version = 2")
+    before = node.store.file.read_bytes()
+    node.answer(ROWS[:1])
+    assert "format version 2" in node.state().capture.problem and node.store.file.read_bytes() == before
+
+
+def test_the_reference_outlasts_a_restart_and_a_rollback(tmp_path):
+    MonitoredNode(tmp_path, models=()).answer(ROWS)
+    node = MonitoredNode(tmp_path, models=())
+    for node.version, state in ((1, "drifting"), (2, "learning"), (1, "drifting")):
+        node.answer(ROWS + np.array([0, 0, 0, 1]))
+        assert node.state().drift.state == state
+    assert node.state().drift.feature == "input[3]"
+
+
+def test_a_burst_of_requests_counts_as_one_row(tmp_path):
+    node = MonitoredNode(tmp_path, models=(), every_s=1.0)
+    for row in ROWS:
+        node.answer([row], tick=False)
+    assert node.state().drift.windows == 0
+
+
+def test_a_job_gets_the_same_rows_again_and_none_that_is_held_out(node, monkeypatch):
+    node.answer(ROWS[:500], "a")
+    label_all(node)
+    context = Context(datasets={CAPTURED: str(file := frozen_copy(node.setup, "m"))})
+    (x, y), held = context.captured(), [row.row for row in node.store.rows("held_out")]
+    assert 70 < len(held) < 130 and np.array_equal(x, np.delete(ROWS[:500], held, 0)) and np.array_equal(y, x[:, :3].argmax(1))
+    node.answer(ROWS[500:600], "b")
+    label_all(node)
+    assert frozen_copy(node.setup, "m") == file and np.array_equal(context.captured()[0], x)
+    assert node.store.erase(["b"]) == 100 and not file.exists()
+    frozen_copy(replace(node.setup, capture=CapturePolicy()), "m")
+    assert context.captured() == ()
+    days_later(monkeypatch, 31)
+    expire_stores(node.store.state_dir)
+    assert not file.exists() and ROWS[0].tobytes() not in node.store.file.read_bytes()
+
+
+@pytest.mark.parametrize("withhold", [(), ("rating", "drift")])
+def test_both_versions_answer_the_held_out_rows_unless_that_is_withheld(tmp_path, withhold):
+    (node := MonitoredNode(tmp_path, withhold)).answer(ROWS[:100])
+    label_all(node)
+    for version, run in {1: lambda x: [np.array([[1, 0, 0]])], 2: lambda x: [x[:, :3]]}.items():
+        node.sessions[version] = SimpleNamespace(signature=SIGNATURE, feed=lambda inputs: tensor_array(inputs[0]), run=run)
+    node.deployment = Deployment("m", *(Release(version, standin_version(b"").exports["float32"]) for version in (1, 2)), compares=True)
+    while (state := node.state()).compared.pending:
+        pass
+    labels = [] if withhold else [row.label for row in node.store.rows("held_out")]
+    assert state.compared == LabelCounts(len(labels), labels.count("a"), 0, len(labels) - labels.count("a"))
+    assert (state.drift is None) == (state.capture.accuracy is None) == bool(withhold)
+
+
+def test_the_command_lists_labels_and_erases(tmp_path, capsys):
+    node = MonitoredNode(tmp_path, signature=replace(SIGNATURE, classes=("None", "größer", "3")))
+    for id in ("007", "7", "\x1b[2J"):
+        node.answer(ROWS[:1], id)
+    (tmp_path / "agent.yaml").write_text(f"node: pi\nstate_dir: {tmp_path}")
+
+    def typed(*words, table=""):
+        (file := tmp_path / "labels.csv").write_text(table, "cp1252")
+        code = app.main(["capture", "m", *words, *["--labels", str(file)] * bool(table), "--config", str(tmp_path / "agent.yaml")])
+        return f"{code} {''.join(capsys.readouterr())}"
+
+    assert typed(table="ID;Label\n007;None\n7;größer\n8;3.0\n9;\n").endswith("2 accepted, 1 unknown id\n")
+    assert re.match(r"2 .*line 2: .*'größer' already", typed(table="id,label\n7,3\n"))
+    assert typed("--replace", table="id,row,label\n7,0e0,3e0\n") == "0 1 accepted\n"
+    assert "expected one column `id`" in typed(table="name,label\n7,3\n")
+    assert [row.label for row in node.store.rows()] == [None, "3", "None"] and "007" in typed() and "\x1b" not in typed()
+    assert typed("--erase", "007").startswith("0 erased 1") and typed("--erase-all").startswith("0") and "there is none" in typed()

@@ -1,0 +1,45 @@
+"""A buffer is used again only when nothing reads it any more."""
+
+from __future__ import annotations
+
+import gc
+
+import numpy as np
+import pytest
+import torch
+
+from fog_common.system.heap import recycle, release_spare
+
+SIZE = 1 << 16
+VIEWS = {
+    "slice": lambda memory: memory.toreadonly()[8:],
+    "array": lambda memory: np.frombuffer(memory, np.uint8)[8:],
+    "tensor": lambda memory: torch.frombuffer(memory, dtype=torch.uint8)[8:],
+}
+
+
+def filled(value):
+    memory = recycle(SIZE)
+    memory[:] = bytes([value]) * SIZE
+    return memory
+
+
+@pytest.fixture(scope="module", autouse=True)
+def no_buffer_of_another_test_returns():
+    gc.collect()
+
+
+@pytest.mark.parametrize("kind", VIEWS)
+def test_a_buffer_returns_with_its_last_view(kind):
+    view = VIEWS[kind](filled(1))
+    filled(2)
+    assert view[0] == 1
+    del view
+    assert recycle(SIZE + 100)[0] == 1
+
+
+@pytest.mark.parametrize("other", [release_spare, lambda: recycle(SIZE // 2), lambda: recycle(SIZE * 2)])
+def test_the_spare_gives_way_to_other_memory(other):
+    filled(1)
+    other()
+    assert not any(recycle(SIZE))

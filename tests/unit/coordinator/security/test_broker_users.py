@@ -1,0 +1,127 @@
+"""The coordinator's client of dynamic security against a model of the plugin, over a way that loses messages."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from fog_common.errors import WireError
+from fog_common.wire.api.requests import AddDevices
+from fog_common.wire.api.trust import NodeRecord
+from fog_coordinator.api.devices import add_devices, list_devices
+from fog_coordinator.core import Core
+from fog_coordinator.security.broker_users import AGAIN_S, BARRED, LATE_S, BrokerGuest, BrokerUsers
+from fog_coordinator.state.credentials import Credentials
+from fog_coordinator.state.effects import EffectQueue, JournalRecord, TellBroker
+
+USERS = st.sampled_from(["a", "b", "c"])
+STEPS = st.tuples(st.sampled_from(["invite", "invite anew", "bar", "dismiss", "turn", "lose batch", "lose answer", "broker forgets"]), USERS)
+
+
+def performed(clients: dict[str, Any], batch: TellBroker) -> bytes:
+    for command in json.loads(batch.payload)["commands"]:
+        match command["command"]:
+            case "deleteClient":
+                clients.pop(command["username"], None)
+            case "createClient":
+                clients[command["username"]] = command
+            case "disableClient":
+                clients[command["username"]]["disabled"] = True
+    return json.dumps({"responses": [{**command, "data": {"clients": list(clients.values())}}]}).encode()
+
+
+def entry(clients: dict[str, Any], user: str) -> str | None:
+    return None if user not in clients else clients[user].get("password", clients[user]["textname"])
+
+
+@given(st.lists(STEPS, max_size=25))
+def test_the_broker_ends_as_wished_and_no_confirmation_is_false(steps: list[tuple[str, str]]):
+    users, clients, wishes = BrokerUsers(True, "n", out := EffectQueue()), dict[str, Any](), dict[str, str | None]()
+    users.on_connected()
+    for number, (step, user) in enumerate([*steps, *[("turn", "")] * 4]):
+        now = number * AGAIN_S
+        if step.startswith("invite"):
+            users.invite(user, BrokerGuest(step, ("up",), ("down",)))
+            wishes[user] = step
+        elif step in ("bar", "dismiss"):
+            getattr(users, step)(user)
+            wishes[user] = BARRED if step == "bar" else None
+        elif step == "broker forgets":
+            clients.clear()
+            users.on_disconnected()
+            users.on_connected()
+        else:
+            users.on_timer(now)
+            for batch in out.take() if step != "lose batch" else out.take()[:0]:
+                answer = performed(clients, batch)
+                if step == "turn":
+                    users.on_response(now, answer)
+        assert all(entry(clients, name) == wish for name, wish in wishes.items() if users.is_confirmed(name))
+    assert all(map(users.is_confirmed, wishes)) and users.next_timer() is None and users.troubles(1e9) == []
+
+
+def test_a_silent_broker_is_asked_again_and_named():
+    users = BrokerUsers(True, "n", out := EffectQueue())
+    users.on_connected()
+    for now in (0.0, 1.0, AGAIN_S):
+        users.on_timer(now)
+    assert len(out.take()) == 2 and users.troubles(AGAIN_S) == []
+    assert "does not accept changes to its users (no answer)" in users.troubles(LATE_S)[0]
+    for payload in (b"", b"[]", b'{"responses": [7]}', b"[" * 100_000):
+        with pytest.raises(WireError):
+            users.on_response(3.0, payload)
+
+
+def test_another_broker_is_sent_nothing():
+    users = BrokerUsers(False, "n", out := EffectQueue())
+    users.on_connected()
+    users.bar("a")
+    users.on_timer(0.0)
+    assert (out.take(), users.next_timer(), users.is_confirmed("a"), users.troubles(1e9)) == ([], None, False, [])
+
+
+def test_a_new_core_bars_revoked_nodes_and_devices_again_whatever_its_file_says():
+    camera, nodes = NodeRecord("thing", "home", device=True), {"pi-1": NodeRecord("edge", "home")}
+    options = {"nodes": nodes | {"cam-1": camera, "cam-2": camera}, "credentials": Credentials(dynamic_security=True)}
+    first, tables, clients = Core("first", **options), dict[str, Any](), dict[str, Any]()
+    first.revoke(0.0, "pi-1", "ada")
+    first.admit(0.0, "cam-1", NodeRecord("thing", "home", (), True))
+    for row in (row for effect in first.take() if isinstance(effect, JournalRecord) for row in effect.rows):
+        tables.setdefault(row.table, []).append((row.key, row.body))
+    core = Core("second", tables, **options)
+
+    def barred() -> list[str]:
+        for _ in range(3):
+            core.broker_users.on_timer(0.0)
+            for batch in (effect for effect in core.take() if isinstance(effect, TellBroker)):
+                core.broker_users.on_response(0.0, performed(clients, batch))
+        return sorted(clients)
+
+    core.broker_users.on_connected()
+    assert barred() == ["cam-1", "pi-1"] and core.registry.records.lack("pi-1") == "revoked"
+    core.admit(0.0, "cam-1", camera)
+    assert barred() == ["pi-1"]
+
+
+def test_a_device_of_the_file_that_the_broker_bars_stays_revoked_without_the_journal():
+    camera = NodeRecord("thing", "home", device=True)
+    core = Core("new", nodes={"cam-1": camera, "cam-2": camera}, credentials=Credentials(dynamic_security=True))
+    clients = {name: {"username": name, "textname": BARRED, "disabled": True} for name in ("cam-1", "pi-1")}
+
+    def turns() -> None:
+        for _ in range(3):
+            core.broker_users.on_timer(0.0)
+            for batch in [effect for effect in core.take() if isinstance(effect, TellBroker)]:
+                core.on_broker_users(0.0, performed(clients, batch))
+
+    core.broker_users.on_connected()
+    turns()
+    assert sorted(clients) == ["cam-1", "pi-1"]
+    assert [(device.name, device.infer) for device in list_devices(core).devices] == [("cam-1", False), ("cam-2", True)]
+    add_devices(core, 0.0, "ada", AddDevices(devices=("cam-1",), site="home"))
+    turns()
+    assert sorted(clients) == ["pi-1"]

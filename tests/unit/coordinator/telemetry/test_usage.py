@@ -1,0 +1,83 @@
+"""Marks on their way from a worker to the job's sums: merged, lost, doubled, late, made up."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from fog_agent.worker.counters import UsageCounter
+from fog_common.energy.model import Parts
+from fog_common.wire.control.messages import WorkerState
+from fog_common.wire.control.usage import Mark, Usage
+from fog_common.wire.planes import Planes
+from fog_common.wire.types import FEW, LARGEST
+from fog_coordinator.state.jobs.usage import SPARE_SPANS, RoundUsage
+
+STEPS = st.lists(st.tuples(st.integers(1, 6), st.integers(1, 1000), st.sampled_from(["", "report", "heartbeat"])), max_size=30)
+"""(round, bytes sent in it, what follows)"""
+
+
+def heartbeats(steps: list[tuple[int, int, str]]) -> list[WorkerState]:
+    usage_counter, held, sent, states = UsageCounter(Parts), Usage(), 0, []
+    for round_, size, then in [*steps, (7, 0, "heartbeat")]:
+        usage_counter.enter(round_)
+        usage_counter.on_sent(size)
+        sent += size
+        if then:
+            held = usage_counter.report().after(held)
+        if then == "heartbeat":
+            states.append(WorkerState("j", 1, "ready", sent=Planes(up=sent), usage=held))
+            held = held.newest(1)
+    return states
+
+
+def counted(states: list[WorkerState]) -> Counter[tuple[int, int]]:
+    """Bytes by span, of a coordinator that starts anew from its journal after each heartbeat."""
+    usage, journal = RoundUsage("j"), {}
+    for state in states:
+        usage.update("pi-1", state, 0)
+        journal |= {row.key[1]: row.body for row in usage.rows()}
+        usage = RoundUsage("j")
+        for page in sorted(journal):
+            usage.load(page, journal[page])
+    return Counter({(span.first, span.last): span.sent_bytes for span in usage})
+
+
+@given(STEPS)
+def test_every_byte_counts_for_its_round_also_after_a_task_went_back(steps):
+    expected = sum((Counter({(round_, round_): size}) for round_, size, _ in steps), Counter())
+    assert counted([state for state in heartbeats(steps) for _ in range(2)]) == expected
+
+
+@given(STEPS, st.data())
+def test_lost_and_late_heartbeats_lose_no_byte_and_count_none_twice(steps, data):
+    states = heartbeats(steps)
+    some = st.lists(st.sampled_from(states), max_size=8)
+    assert counted([*data.draw(some), states[-1], *data.draw(some)]).total() == sum(size for _, size, _ in steps)
+
+
+def test_a_node_that_is_offline_for_long_keeps_a_bounded_number_of_marks():
+    (state,) = heartbeats([(round_, 10, "report") for round_ in range(1, FEW + 100)])
+    assert len(state.usage.marks) == FEW
+    assert counted([state])[1, 101] == 1010
+
+
+def test_receiving_counts_for_the_round_that_computes_with_it():
+    joules = Parts(compute=7.0)
+    usage_counter = UsageCounter(lambda: joules)
+    usage_counter.enter(1)
+    joules.compute, joules.receive = 8.0, 2.0
+    usage_counter.enter(2)
+    usage_counter.on_op()
+    assert usage_counter.report() == Usage((Mark(1, 0, 1.0), Mark(2, 0, 3.0)), preparing_j=7.0, training_j=3.0)
+
+
+def test_made_up_marks_fill_no_memory_and_leave_the_journal_readable():
+    def made_up(incarnation: int, first: int, sent: int) -> WorkerState:
+        marks = tuple(Mark(LARGEST - FEW * incarnation - number, sent, float(LARGEST)) for number in range(FEW))
+        return WorkerState("j", incarnation, "ready", sent=Planes(up=1), usage=Usage(marks, first, training_j=float(LARGEST)))
+
+    spans = counted([made_up(1, LARGEST, 1), made_up(2, 0, LARGEST), *(made_up(incarnation, 0, 0) for incarnation in range(3, 15))])
+    assert len(spans) == SPARE_SPANS and spans.total() == 1

@@ -1,0 +1,95 @@
+"""Any order of messages, deaths and returns, with ops on digests: each round is that of one process with the same sources, bit for bit."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from fog_common.runtime.machine import Failed, Finish, Ran, Run, Send
+from fog_common.wire.control.slots import Slots
+from fog_lab.testbed.standins.integers import StandinBackend
+from fog_lab.testbed.standins.vertical import trained
+from fog_learning.job.sections import Data, Evaluation, JobFile, Train
+from support.few import few
+from support.storm import Storm
+
+SOURCES, ROUNDS, ROUND = 3, 12, 5
+
+
+def drawn(random: Random) -> JobFile:
+    """A job with one to three segments, whose branches, Saves and ratings go at different paces."""
+    method = {
+        "name": "fpl",
+        "junction": {"before": "fc2"},
+        "stages": random.choice(([], ["head"], ["fc3", "head"])),
+        "round_steps": ROUND,
+        "save_every": random.choice((ROUND, 2 * ROUND, 3 * ROUND)),
+        "share_branches_every": random.choice((0, 3, ROUND)),
+    }
+    evaluation = Evaluation(random.choice(("central", "federated", "none")), every=random.choice((1, 3)))  # type: ignore[arg-type]
+    data = Data("digits", local=evaluation.where == "federated")
+    return JobFile("orders", method, {"name": "mlp", "hidden": [8, 8, 8]}, data=data, train=Train(rounds=ROUNDS), evaluation=evaluation)
+
+
+def storm_of(job: JobFile) -> Storm:
+    return Storm(job, StandinBackend(job, {f"source-{slot}": slot for slot in range(SOURCES)}, SOURCES), SOURCES)
+
+
+def compare(storm: Storm, job: JobFile) -> list[set[int]]:
+    """Each round of the ended job with that of one process; gives the slots in each."""
+    records = [storm.closed[number] for number in sorted(storm.closed)]
+    assert [record.round for record in records] == list(range(1, ROUNDS + 1))
+    present = [{slot for slot in range(SOURCES) if Slots.in_bits(slot, record.slots)} for record in records]
+    weights, figures = trained(present, job.method, SOURCES)
+    for record, (loss, accuracy) in zip(records, figures, strict=True):
+        assert record.numbers["loss"] == loss, f"round {record.round} of {present}"
+        rated = job.evaluation.where != "none" and (record.round % job.evaluation.every == 0 or record.round == ROUNDS)
+        lost = job.evaluation.where == "federated" and "accuracy" not in record.numbers  # features that a Save does not hold
+        assert record.numbers.get("accuracy") == (accuracy if rated and not lost else None), f"round {record.round} of {present}"
+    if len(present[-1]) == SOURCES:
+        assert list(storm.weights().numbers) == weights
+    return present
+
+
+@pytest.mark.parametrize("seed", few(range(400), 4, 20))
+def test_rounds_are_those_of_one_process_with_the_same_sources(seed: int) -> None:
+    random = Random(seed)
+    job = drawn(random)
+    storm = storm_of(job)
+    storm.order = random
+    tasks = sorted(storm.machines)
+    storm.drive({random.randrange(10, 2500): (random.choice(tasks), random.random() < 0.55) for _ in range(random.choice((2, 6, 12, 24)))})
+    compare(storm, job)
+
+
+def test_a_branch_keeps_its_steps_if_source_and_junction_die_around_a_save() -> None:
+    """The junction has a Save that the source lacks: without the source it goes on from an older one, which both have."""
+    method = {"name": "fpl", "junction": {"before": "fc2"}, "round_steps": ROUND}
+    job = JobFile("orders", method, {"name": "mlp", "hidden": [8, 8, 8]}, train=Train(rounds=ROUNDS), evaluation=Evaluation("none"))
+    storm = storm_of(job)
+    while "junction" not in storm.records or storm.records["junction"].label < 3:
+        storm.turn()
+    assert storm.records["source-0"].label == 2
+    storm.leave("source-0")
+    while storm.records["source-1"].label + storm.records["source-2"].label < 6:
+        storm.turn()
+    storm.leave("junction")
+    storm.come_back("junction")
+    while storm.records["junction"].label < 6:
+        storm.turn()
+    storm.come_back("source-0")
+    storm.drive({})
+    assert compare(storm, job) == [{0, 1, 2}] * 2 + [{1, 2}] * 5 + [{0, 1, 2}] * 5
+
+
+def test_the_junction_sends_gradients_before_its_own_update_and_fails_with_it() -> None:
+    storm = storm_of(drawn(Random(0)))
+    while not (isinstance(event := storm.queue[0][1], Ran) and event.tag[0] == "stepped"):
+        storm.turn()
+    junction = storm.machines[storm.root]
+    *sent, update = (command for command in junction.step(event, 0.0) if isinstance(command, Send | Run))
+    assert isinstance(update, Run)
+    assert (len(sent), update.op) == (SOURCES, "segment_update")
+    (finish,) = (command for command in junction.step(Failed(update.tag, "out of memory"), 0.0) if isinstance(command, Finish))
+    assert finish.why == "the update failed in step 1: out of memory"

@@ -1,0 +1,169 @@
+"""A custom module over several sources trains as the same network does in one piece, and its result loads, predicts and exports."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+import pytest
+import torch
+from msgspec.structs import replace
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+import fog_learning
+from fog_common.errors import Refused
+from fog_common.wire import tensors
+from fog_common.wire.api.jobs import CARD, ModelCard, SourceInputs
+from fog_common.wire.data.inputs import Inputs
+from fog_learning.core.job_checks.startable import check_startable
+from fog_learning.core.registry import resolve_method
+from fog_learning.core.torch_weights import NAMES, encode
+from fog_learning.job.sections import JobFile
+from fog_learning.models import ModelSpec, resolve_model
+from fog_learning.models.build import build
+from fog_learning.training.backends.torch import TorchBackend
+from support import uncut
+from support.inline import Inline
+from support.one_network import job_for
+
+ALLOWED = ["support.modules"]
+FPL, SPLIT = {"name": "fpl", "junction": {"before": "second"}}, {"name": "split", "before": "second"}
+Part = Callable[[Any, Tensor], Tensor]
+PARTS: dict[str, tuple[Part, Part]] = {
+    "Residual": (lambda m, x: F.relu(m.stem(x)), lambda m, z: m.head(F.relu(m.body(F.max_pool2d(z + F.relu(m.deep(z)), 2).flatten(1))))),
+    "Wrapped": (lambda m, x: m.net[:3](x), lambda m, z: m.net[3:](z)),
+    "Pretrained": (lambda m, x: F.relu(m.first(x.flatten(1)[:, m.order])), lambda m, z: m.third(F.relu(m.second(z))) + m.shift),
+    "Dropping": (lambda m, x: F.relu(m.first(x.flatten(1))), lambda m, z: m.third(F.relu(m.second(z)))),
+}
+"""Module -> (its branch, its shared part), written out; without dropout."""
+
+
+def started(folder: Path, module: str, method: dict[str, Any]) -> tuple[JobFile, TorchBackend]:
+    job = job_for("mlp", "adam", 2, "float64", steps=4, evaluation="central", round_steps=2)
+    job = replace(job, model={"import": f"support.modules:{module}", "input_shape": [1, 12, 12], "classes": 4}, method={**method, "round_steps": 2})
+    check_startable(job)
+    return job, TorchBackend(job, {"source-0": 0, "source-1": 1}, 2, {"toy": str(uncut.toy(folder))}, env={}, allow_models=ALLOWED)
+
+
+class OnePiece(nn.Module):
+    """Three copies of the module, of which each uses only its part. wide: name and first values of the layer that takes concatenated features."""
+
+    def __init__(self, name: str, backend: TorchBackend, wide: tuple[str, Tensor] | None) -> None:
+        super().__init__()
+        self.front, self.rest = PARTS[name]
+        self.shared = build(backend.models.spec, seed=backend.job.seed, dtype=torch.float64)
+        self.branches = nn.ModuleList(copy.deepcopy(self.shared) for _ in range(2))
+        self.junction: nn.Linear | None = None
+        if wide:
+            self.shared.get_parameter(wide[0]).data = wide[1].clone()
+            return
+        size = self.front(self.shared, torch.zeros(1, 1, 12, 12, dtype=torch.float64)).numel()
+        self.junction = nn.Linear(2 * size, size, dtype=torch.float64)
+        self.junction.weight.data, self.junction.bias.data = torch.eye(size).repeat(1, 2).double() / 2, torch.zeros(size).double()
+
+    def forward(self, views: list[Tensor]) -> Tensor:
+        features = [self.front(branch, x) for branch, x in zip(self.branches, views, strict=True)]
+        if self.junction is None:
+            return self.rest(self.shared, torch.cat(features, 1))
+        return self.rest(self.shared, self.junction(torch.cat([z.flatten(1) for z in features], 1)).reshape(features[0].shape))
+
+
+def result_file(folder: Path, job: JobFile, inline: Inline) -> tuple[Path, ModelCard]:
+    card = ModelCard(
+        job="j", model=job.model, outputs=4, inputs=Inputs((1, 12, 12), (0.0,), (1.0,)), sources={"a": SourceInputs(), "b": SourceInputs()}
+    )
+    (folder / "j.safetensors").write_bytes(b"".join(tensors.labelled(encode(inline.weights()), {CARD: msgspec.json.encode(card).decode()})))
+    return folder / "j.safetensors", card
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("module", "method", "wide"),
+    [
+        ("Residual", {"name": "fpl", "junction": {"before": "deep"}, "stages": ["head"]}, ""),
+        ("Wrapped", {"name": "split", "before": "net.3"}, "net.3.weight"),
+        ("Pretrained", FPL, ""),
+        ("Pretrained", {**SPLIT, "stages": ["third"]}, "second.weight"),
+    ],
+    ids=str,
+)
+def test_losses_and_predictions_are_those_of_the_network_in_one_piece(tmp_path: Path, module: str, method: dict[str, Any], wide: str) -> None:
+    job, backend = started(tmp_path, module, method)
+    inline = Inline(job, backend, 2)
+    inline.run()
+    first = backend.run("segment_init", "junction", {}, {"segment": 0})[0]["weights"]
+    network, losses = OnePiece(module, backend, (wide, first[wide]) if wide else None), []
+    optimizer = torch.optim.Adam(network.parameters(), lr=job.train.lr)
+    for step in range(4):
+        batches = [backend.batches.shared(slot, step, None) for slot in range(2)]
+        loss = F.cross_entropy(network([x for x, _, _ in batches]), batches[0][1])
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        losses.append(float(loss.detach()))
+    assert inline.measured["loss"] == pytest.approx(losses, rel=1e-10)
+    file, _ = result_file(tmp_path, job, inline)
+    a, b = torch.randn(2, 5, 1, 12, 12, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    assert torch.allclose(fog_learning.load(file, allow_models=ALLOWED)({"a": a, "b": b}), network([a, b]), atol=1e-9)
+    with pytest.raises(Refused, match="opening it runs that code here"):
+        fog_learning.load(file)
+    assert backend.preflight() == []
+    assert backend.layout == tensors.layout((name, NAMES[each.dtype], each.shape) for name, each in inline.weights().items())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", [FPL, SPLIT], ids=str)
+def test_dropout_repeats_after_a_crash_and_is_off_in_evaluation_and_export(tmp_path: Path, method: dict[str, Any]) -> None:
+    from fog_learning.serving.export.module import write_sources
+    from fog_learning.serving.export.result import result_model
+    from fog_learning.serving.export.trial import TrialSession
+
+    job, backend = started(tmp_path, "Dropping", method)
+    calm, crashing = Inline(job, backend, 2), Inline(job, backend, 2)
+    numbers = calm.run().numbers
+    while len(crashing.measured.get("loss", ())) < 3:
+        crashing.turn()
+    crashing.restart("junction")
+    crashing.run()
+    assert all(torch.equal(each, crashing.weights()[name]) for name, each in calm.weights().items())
+    file, card = result_file(tmp_path, job, calm)
+    (a, y), (b, _) = (backend.rows.held(slot).take(slice(None)) for slot in range(2))
+    outputs = fog_learning.load(file, allow_models=ALLOWED)({"a": a, "b": b}).detach()
+    assert numbers["rated_loss"] == pytest.approx(float(F.cross_entropy(outputs, y)), rel=1e-10)
+    model = result_model(file.read_bytes(), card, write_sources=partial(write_sources, card, ALLOWED))
+    made = TrialSession(model.proto.SerializeToString()).run({"a": a.float().numpy(), "b": b.float().numpy()})[0]
+    np.testing.assert_allclose(made, outputs.numpy(), atol=1e-5)
+    with pytest.raises(Refused, match="only a node with torch can export"):
+        result_model(file.read_bytes(), card)
+
+
+@pytest.mark.parametrize("method", [{"name": "fpl", "junction": {"before": "fc2"}}, {"name": "split", "before": "fc2"}], ids=str)
+def test_placement_prices_the_measured_blocks_of_a_module_as_those_of_a_built_in_model(method: dict[str, Any]) -> None:
+    job = replace(job_for("mlp", "sgd", 2), method={**method, "stages": ["head"]})
+    (descriptor, plan), spec = resolve_method(job), resolve_model(job.model, None, None)
+    measured = ModelSpec("own:Net", spec.input_shape, spec.classes, factory="own:Net", told=spec.facts())
+    (usual,), (custom,) = (descriptor.demands(job, plan, each, 2, 40) for each in (spec, measured))  # type: ignore[misc]
+    assert [phase.bytes for phase in custom.cycle] == [phase.bytes for phase in usual.cycle]
+    assert [phase.flops for phase in custom.cycle] == pytest.approx([phase.flops for phase in usual.cycle], rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("module", "method", "said"),
+    [
+        ("Residual", {"name": "fpl", "junction": {"before": "neck"}}, "the model has no block 'neck'; it has stem, deep, body, head"),
+        pytest.param("Normalised", FPL, "use GroupNorm or LayerNorm in the place of BatchNorm", marks=pytest.mark.slow),
+        pytest.param(
+            "Residual", {"name": "split", "before": "deep"}, "block deep of model support.modules:Residual cannot be widened", marks=pytest.mark.slow
+        ),
+    ],
+    ids=str,
+)
+def test_the_preflight_says_why_a_module_cannot_be_joined_there(tmp_path: Path, module: str, method: dict[str, Any], said: str) -> None:
+    (problem,) = started(tmp_path, module, method)[1].preflight()
+    assert said in problem
