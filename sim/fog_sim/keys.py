@@ -8,10 +8,11 @@ import math
 import random
 from typing import Final, cast
 
-from fog_common.crypto.cipher import Cipher, CipherName
+from fog_common.crypto.cipher import Cipher
 from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.errors import WireError
 from fog_common.identity.roles import Holder, HolderKind
+from fog_common.wire.types import CipherName
 
 CERTIFICATE_BYTES: Final = 480
 SIGNATURE_BYTES: Final = 71

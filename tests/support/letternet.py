@@ -11,12 +11,13 @@ from typing import Any
 
 import blake3
 
-from fog_common.crypto.cipher import KEY_BYTES, CipherName
+from fog_common.crypto.cipher import KEY_BYTES
 from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.sealing.sealer import FrameKey, Sealer, job_key
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.transfer.endpoint import Acked, Address, Arrived, BlobMeta, Content, Endpoint, Letter, LetterRefused, PublishFrame, TransferLimits
 from fog_common.wire import topics
+from fog_common.wire.types import CipherName
 
 JOB = "digits"
 KIND = f"bulk~{JOB}"

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from fog_agent.shared.capture_config import stored_models
+from fog_agent.shared.captured_rows import CapturedRow, Feedback
 from fog_agent.worker.monitor.capture_store import CaptureStore
-from fog_agent.worker.monitor.feedback import MOST_LABELS, Feedback
-from fog_agent.worker.monitor.sampling import CapturedRow
+from fog_agent.worker.monitor.feedback import MOST_LABELS
 from fog_common.errors import ConfigError
 from fog_common.wire.text import listed, printable
 from fog_learning.data.labels import word

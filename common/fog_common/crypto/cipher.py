@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final, Literal, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
+
+from fog_common.wire.types import CipherName
 
 if TYPE_CHECKING:  # the daemon needs no tensors
     from fog_common.wire.tensors import Buffer
 
-CipherName = Literal["aes-gcm", "chacha20-poly1305"]
 KEY_BYTES: Final = 32
 NONCE_BYTES: Final = 12
 TAG_BYTES: Final = 16
@@ -33,7 +34,7 @@ class Cipher(Protocol):
 
 class Primitives(Protocol):
     def derived(self, secret: bytes, info: bytes) -> bytes:
-        """KEY_BYTES by HKDF."""
+        """KEY_BYTES by HKDF with SHA-256 (RFC 5869)."""
         ...
 
     def cipher(self, name: CipherName, key: bytes) -> Cipher: ...

@@ -6,12 +6,14 @@ import os
 from typing import Final
 
 from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from fog_common.crypto.cipher import Cipher, CipherName, Primitives
+from fog_common.crypto.cipher import KEY_BYTES, Cipher, Primitives
 from fog_common.errors import WireError
-from fog_common.identity.keys import derived
 from fog_common.wire.tensors import Buffer
+from fog_common.wire.types import CipherName
 
 
 class _Cipher:
@@ -32,7 +34,7 @@ class _Cipher:
 
 class _Primitives:
     def derived(self, secret: bytes, info: bytes) -> bytes:
-        return derived(secret, info)
+        return HKDF(hashes.SHA256(), KEY_BYTES, salt=None, info=info).derive(secret)
 
     def cipher(self, name: CipherName, key: bytes) -> Cipher:
         return _Cipher(name, key)

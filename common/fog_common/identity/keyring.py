@@ -16,7 +16,7 @@ from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.errors import ConfigError, WireError
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.files import certificate_in
-from fog_common.identity.keys import PrivateKey, derived, new_key, point_of, public_key_of, read_certificate, read_key
+from fog_common.identity.keys import PrivateKey, new_key, point_of, public_key_of, read_certificate, read_key
 from fog_common.identity.roles import Holder, HolderKind
 
 POINT_BYTES: Final = 33
@@ -85,7 +85,7 @@ class Keyring:
         return holder_of(certificate, self._ca)
 
     def secret(self, purpose: str) -> bytes:
-        return derived(self._key.private_numbers().private_value.to_bytes(32), b"foglearn secret: " + purpose.encode())
+        return PRIMITIVES.derived(self._key.private_numbers().private_value.to_bytes(32), b"foglearn secret: " + purpose.encode())
 
     def sign(self, statement: bytes) -> bytes:
         return signature_of(self._key, statement)
@@ -111,4 +111,4 @@ class Keyring:
 
 
 def _cipher(key: PrivateKey, other: bytes, both: bytes) -> ChaCha20Poly1305:
-    return ChaCha20Poly1305(derived(key.exchange(ec.ECDH(), public_key_of(other)), b"foglearn wrap: " + both))
+    return ChaCha20Poly1305(PRIMITIVES.derived(key.exchange(ec.ECDH(), public_key_of(other)), b"foglearn wrap: " + both))

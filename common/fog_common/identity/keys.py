@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from fog_common.errors import ConfigError, WireError
 from fog_common.identity.files import certificate_in
@@ -30,11 +29,6 @@ def public_key_of(point: bytes) -> ec.EllipticCurvePublicKey:
         return ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), point)
     except ValueError:
         raise WireError("the public key is not a point of P-256", "bad_key") from None
-
-
-def derived(secret: bytes, info: bytes) -> bytes:
-    """32 bytes by HKDF with SHA-256 (RFC 5869)."""
-    return HKDF(hashes.SHA256(), 32, salt=None, info=info).derive(secret)
 
 
 def key_text(key: PrivateKey) -> str:

@@ -29,22 +29,20 @@ from msgspec import Meta, Struct
 from fog_common.compat.backports import Self
 from fog_common.runtime.requests import Deployed, Dismissed, Offering, Requested, Respond
 from fog_common.telemetry.metrics import Reason
-from fog_common.wire.control.pair_matrix import PackedPairs
 from fog_common.wire.control.peers import Peer as Peer  # noqa: PLC0414 - machines import all from here
 from fog_common.wire.control.slots import Slots
+from fog_common.wire.control.task_progress import RoundRecord as RoundRecord  # noqa: PLC0414
+from fog_common.wire.control.task_progress import Waiting as Waiting  # noqa: PLC0414
 from fog_common.wire.facts import NodeLink
 from fog_common.wire.serving.deployment import ServingState
 from fog_common.wire.types import (
     FEW,
-    MANY,
     Amount,
     AnyFloat,
     Digest,
     Finite,
     Integer,
     Label,
-    Names,
-    Order,
     Text,
     Whole,
     Word,
@@ -315,39 +313,6 @@ class Finish(Struct, frozen=True, tag="Finish"):
 
 
 Command = Send | Cast | Run | Cancel | WakeAt | Save | Rewind | Close | Measure | Finish | Respond | Offering
-
-# -- for a person --------------------------------------------------------------------------
-
-
-class Waiting(Struct, frozen=True):
-    """Reason for which a task waits, printed by `fogctl job status`. since, until: seconds of job time; until is None without a deadline.
-    then: what the task does at `until`, before 'in 12 s'."""
-
-    what: Text
-    have: Whole = 0
-    need: Whole = 0
-    who: Names = ()
-    since: Finite = 0.0
-    until: Finite | None = None
-    then: Text = "closes"
-
-
-class RoundRecord(Struct, frozen=True, omit_defaults=True):
-    """One closed round in the job's history. closed_at: seconds of job time."""
-
-    round: Whole
-    closed_at: Amount
-    updates: Whole = 0
-    examples: Whole = 0
-    numbers: Annotated[dict[Word, AnyFloat], Meta(max_length=FEW)] = {}
-    """Measurements of the round: loss, accuracy and others of the method."""
-    slots: Annotated[bytes, Meta(max_length=MANY)] = b""
-    """Slots.bits of the slots whose data is in the round's model; b"" if the method waits for all of them, or does not tell."""
-    unchosen: Annotated[bytes, Meta(max_length=MANY)] = b""
-    """Slots.bits of the live slots that client sampling left out of the round, or whose updates an asynchronous round leaves for later ones."""
-    order: Order = ()
-    pairs: PackedPairs = b""
-    """A number for each pair of slots, in a few rounds of a method that says what it means (`Method.pairs`)."""
 
 
 class Machine(Struct, kw_only=True):

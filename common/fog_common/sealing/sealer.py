@@ -16,10 +16,11 @@ from typing import Final, get_args
 
 from msgspec import Struct
 
-from fog_common.crypto.cipher import NONCE_BYTES, TAG_BYTES, Cipher, CipherName, Primitives
+from fog_common.crypto.cipher import NONCE_BYTES, TAG_BYTES, Cipher, Primitives
 from fog_common.errors import WireError
 from fog_common.wire.tensors import Buffer
 from fog_common.wire.topics import SESSION_MARK, Route
+from fog_common.wire.types import CipherName
 
 MAGIC: Final = 0xF9
 HEAD: Final = struct.Struct("<BB4s12sQQQ")

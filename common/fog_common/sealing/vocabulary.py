@@ -9,12 +9,12 @@ from blake3 import blake3
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_common.crypto.cipher import KEY_BYTES, NONCE_BYTES, TAG_BYTES, CipherName, Primitives
+from fog_common.crypto.cipher import KEY_BYTES, NONCE_BYTES, TAG_BYTES, Primitives
 from fog_common.errors import WireError
 from fog_common.identity.parcels import packed, unpacked
 from fog_common.identity.roles import Holder, Keys
 from fog_common.wire.data.inputs import ExampleSet, Inputs
-from fog_common.wire.types import Words
+from fog_common.wire.types import CipherName, Words
 
 Vocabulary = tuple[Words, ...]
 """The words of each column; () for a column of another kind."""

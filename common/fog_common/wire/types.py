@@ -6,7 +6,7 @@ in a comparison can stop a job or a process. Every `int`, `float` and `str` of a
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta
 
@@ -48,6 +48,7 @@ HashOrNone = Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")]
 
 CertificateBytes = Annotated[bytes, Meta(max_length=2048)]
 """X.509 as DER, unchecked; empty for none."""
+CipherName = Literal["aes-gcm", "chacha20-poly1305"]
 ShortBytes = Annotated[bytes, Meta(max_length=256)]
 """A public key, a signature, a mark or a wrapped key."""
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_common.crypto.cipher import CipherName, cipher_for
+from fog_common.crypto.cipher import cipher_for
 from fog_common.errors import WireError
 from fog_common.identity.roles import Holder, Keys
 from fog_common.ids import COORDINATOR
@@ -24,6 +24,7 @@ from fog_common.wire.api.inference import IngressKey
 from fog_common.wire.control.messages import DesiredJob
 from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.security.job_key import KeyGrant
+from fog_common.wire.types import CipherName
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
 

@@ -11,7 +11,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_agent.worker.http.request import ID_CHARS, PostedRequest, media_tensor, parse_request
+from fog_agent.shared.captured_rows import ID_CHARS
+from fog_agent.worker.http.request import PostedRequest, media_tensor, parse_request
 from fog_agent.worker.http.response import encode_answer, needed_outputs
 from fog_agent.worker.request_errors import HttpError
 from fog_common.wire.serving.deployment import Signature

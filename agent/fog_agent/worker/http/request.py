@@ -11,7 +11,6 @@ import struct
 from base64 import b64decode
 from codecs import BOM_UTF8
 from collections.abc import Mapping, Sequence
-from hashlib import sha256
 from itertools import chain
 from math import prod
 from typing import Annotated, Final, NamedTuple
@@ -75,9 +74,6 @@ JSON_LENGTH: Final = "Inference-Header-Content-Length"
 MAX_STRINGS: Final = 20_000
 """Keys and strings of a request. With SHAPE_BYTES they bound the objects that decoding makes: the decoder checks a length only afterwards."""
 SHAPE_BYTES: Final = 2000
-ID_CHARS: Final = 128
-"""Longest id of an InferRequest. The protocol allows any string."""
-
 HttpParameters = Annotated[dict[Word, bool | int | float | Annotated[str, Meta(max_length=4096)] | None], Meta(max_length=100)]
 
 
@@ -122,15 +118,6 @@ class PostedRequest(Struct, frozen=True, gc=False):
     """0: the job's."""
     by_name: bool = False
     """It had an input for each column, of which `inputs` were made."""
-
-    @property
-    def short_id(self) -> str:
-        """The id by which the worker recognises a retry."""
-        return short_id(self.id)
-
-
-def short_id(id: str) -> str:
-    return id if len(id) <= ID_CHARS else sha256(id.encode()).hexdigest()
 
 
 _REQUEST: Final = msgspec.json.Decoder(_Request)

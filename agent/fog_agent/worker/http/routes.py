@@ -19,6 +19,7 @@ from starlette.responses import Response
 from starlette.routing import compile_path
 from starlette.types import Receive, Scope, Send
 
+from fog_agent.shared.captured_rows import short_id
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.worker.http.access import bearer_token
 from fog_agent.worker.http.body import ARRIVED, FREE_BYTES, BodyBudget, RequestBody
@@ -163,7 +164,7 @@ class InferenceApp:
         number, signature = _chosen(offering, names)
         posted = parse_request(content, headers.get(_JSON_LENGTH), offering.request_bytes, signature)
         del content
-        reply = await self._ask(InferRequest(posted.inputs, posted.short_id, number, needed_outputs(posted, signature), posted.deadline_s))
+        reply = await self._ask(InferRequest(posted.inputs, short_id(posted.id), number, needed_outputs(posted, signature), posted.deadline_s))
         if isinstance(reply, InferRefusal):
             return _refusal(HttpError(reply.reason, reply.why)), None
         signature = offering.signatures.get(reply.version) or self._worker.offering.signatures.get(reply.version, signature)

@@ -19,9 +19,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from fog_agent.shared.capture_config import CapturePolicy, store_file, stored_models
-from fog_agent.worker.http.request import short_id
-from fog_agent.worker.monitor.feedback import Feedback, LabelOutcome
-from fog_agent.worker.monitor.sampling import CapturedRow
+from fog_agent.shared.captured_rows import CapturedRow, Feedback, LabelOutcome, short_id
 from fog_common.compat.formats import check_format
 from fog_common.errors import FogError
 from fog_common.wire.serving.deployment import Signature

@@ -1,43 +1,18 @@
-"""A label for a captured row, and what became of it: the same over HTTP, over MQTT and in a file. Pure."""
+"""The body of a message with labels, over HTTP or MQTT, and its refusal. Pure."""
 
 from __future__ import annotations
 
 from codecs import BOM_UTF8
-from typing import Final, Literal
+from typing import Final
 
 import msgspec
-from msgspec import Struct
 
+from fog_agent.shared.captured_rows import Feedback
 from fog_agent.worker.request_errors import HttpError
-from fog_common.wire.types import Whole
 
 MOST_LABELS: Final = 1000
 MOST_BYTES: Final = 256_000
 """Of one message."""
-LabelResult = Literal["accepted", "repeated", "unknown_class", "unknown_id", "conflict", "expired"]
-STATUS: Final[dict[LabelResult, int]] = {"accepted": 200, "repeated": 200, "unknown_class": 422, "unknown_id": 404, "conflict": 409, "expired": 410}
-
-
-class Feedback(Struct, frozen=True, forbid_unknown_fields=True):
-    id: str | int
-    """Of the request, or the key that the store has given the row."""
-    label: str | bool | int | float
-    row: Whole | None = None
-    """Its place in a request with several, from 0."""
-    device: str | None = None
-    """That has sent the request over MQTT; None: the sender of the label."""
-    replace: bool = False
-
-
-class LabelOutcome(Struct, frozen=True, omit_defaults=True):
-    id: str | int
-    status: int
-    result: LabelResult
-    error: str = ""
-
-    @classmethod
-    def of(cls, feedback: Feedback, result: LabelResult, error: str = "") -> LabelOutcome:
-        return cls(feedback.id, STATUS[result], result, error)
 
 
 def parse_feedback(body: bytes) -> Feedback | list[Feedback]:

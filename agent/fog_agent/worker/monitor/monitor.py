@@ -19,10 +19,11 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
+from fog_agent.shared.captured_rows import Feedback
 from fog_agent.shared.frames import WorkerSetup
 from fog_agent.worker.monitor.comparison import LabelComparison
 from fog_agent.worker.monitor.drift_tracker import DriftWatch
-from fog_agent.worker.monitor.feedback import Feedback, feedback_refusal, parse_feedback
+from fog_agent.worker.monitor.feedback import feedback_refusal, parse_feedback
 from fog_agent.worker.monitor.sampling import AnsweredRows, Sampler
 from fog_agent.worker.request_errors import HttpError
 from fog_common.compat.formats import FormatError

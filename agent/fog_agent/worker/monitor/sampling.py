@@ -9,12 +9,12 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 from random import Random
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 import numpy as np
-from msgspec import Struct
 from msgspec.structs import replace
 
+from fog_agent.shared.captured_rows import CapturedRow
 from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_learning.serving.inference.answered import Answered
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array
@@ -28,23 +28,6 @@ Array = np.ndarray[Any, Any]
 
 CANDIDATES: Final = 16
 """Requests that are looked at beyond twice the rows that may be kept."""
-
-
-class CapturedRow(Struct, frozen=True):
-    key: str
-    at: float
-    """Unix time."""
-    device: str
-    id: str | None
-    """Of its request; None if that had none, or a later one has used it again."""
-    row: int | None
-    """None: the request had no other."""
-    version: int
-    answer: str
-    confidence: float
-    use: Literal["random", "held_out", "unsure"]
-    """A held-out row is a random one that never trains."""
-    label: str | None = None
 
 
 class Allowance:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from fog_common.crypto.cipher import CipherName
 from fog_common.wire.serving.deployment import Signature
+from fog_common.wire.types import CipherName
 
 
 class InferenceTarget(Struct, frozen=True, kw_only=True):

@@ -14,12 +14,13 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.errors import TooLarge, WireError
 from fog_common.ids import Id
-from fog_common.runtime.machine import Peer, RoundRecord, Waiting
 from fog_common.wire.control.failed_rounds import OpFault
 from fog_common.wire.control.link import LinkKind, LinkReport
 from fog_common.wire.control.logs import LogPiece, LogQuery
+from fog_common.wire.control.peers import Peer
 from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
 from fog_common.wire.control.retained_jobs import MOST_ENDS, HeldJob, JobEnd, Pause
+from fog_common.wire.control.task_progress import RoundRecord, Waiting
 from fog_common.wire.control.usage import Usage
 from fog_common.wire.data.consent import RowPolicies, RowTerms
 from fog_common.wire.data.contents import Contents

@@ -10,8 +10,8 @@ from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from fog_common.errors import WireError
-from fog_common.runtime.machine import Peer
 from fog_common.wire.control.messages import DesiredJob, Placement
+from fog_common.wire.control.peers import Peer
 
 MAX_UNPACKED_BYTES: Final = 32 << 20
 _MAPS: Final = ("buddies", "fetch", "places", "terms", "views")

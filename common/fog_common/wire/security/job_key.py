@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from msgspec import UNSET, Struct, UnsetType
 
-from fog_common.crypto.cipher import CipherName
-from fog_common.wire.types import CertificateBytes, ShortBytes, Word
+from fog_common.wire.types import CertificateBytes, CipherName, ShortBytes, Word
 
 
 class KeyGrant(Struct, frozen=True):

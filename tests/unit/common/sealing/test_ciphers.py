@@ -6,9 +6,10 @@ from typing import get_args
 import pytest
 
 from fog_common.crypto.aes_support import has_aes
-from fog_common.crypto.cipher import KEY_BYTES, NONCE_BYTES, TAG_BYTES, CipherName, cipher_for
+from fog_common.crypto.cipher import KEY_BYTES, NONCE_BYTES, TAG_BYTES, cipher_for
 from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.errors import WireError
+from fog_common.wire.types import CipherName
 
 
 @pytest.mark.parametrize("name", get_args(CipherName))

@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fog_common.crypto.cipher import CipherName
 from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.errors import WireError
 from fog_common.sealing import sealer as sealing
@@ -17,6 +16,7 @@ from fog_common.sealing.sealer import FrameKey, Sealer, user_key
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.transfer.endpoint import Address, Content, Endpoint, PublishFrame, TransferLimits
 from fog_common.wire import topics
+from fog_common.wire.types import CipherName
 from support.few import draws
 from support.letternet import KIND, new_key, sealer
 

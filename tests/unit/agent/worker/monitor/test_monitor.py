@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from fog_agent import app
 from fog_agent.shared.capture_config import CapturePolicy
+from fog_agent.shared.captured_rows import Feedback
 from fog_agent.worker.monitor.capture_store import expire_stores
-from fog_agent.worker.monitor.feedback import Feedback
 from fog_agent.worker.monitor.training_snapshot import frozen_copy
 from fog_agent.worker.request_errors import HttpError
 from fog_common.wire.serving.deployment import Deployment, Release
