@@ -7,7 +7,7 @@ compressed channel, or None; the plain channels have no state. A client is a num
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Final, TypeAlias
+from typing import ClassVar, Final, TypeAlias
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -43,6 +43,10 @@ CountedUpdate: TypeAlias = tuple[int, int, Stamp | None]
 class PlainServerChannel:
     """Sends whole models and takes updates as they are. Its docstrings describe the interface of every server channel."""
 
+    __slots__ = ()
+
+    rebuilds: ClassVar[bool] = False
+    """Replicas lack the models, which `rebuild` makes. An op behind a Save would bring them in, so ops stand before it and a restart repeats them."""
     rebuilding = False
     """The op of `rebuild` has not ended. Other ops may name its weights, but messages and checkpoints may not."""
 
@@ -113,6 +117,7 @@ class PlainServerChannel:
 class CompressedServerChannel(Struct, omit_defaults=True):
     """Sends coded changes of a reference model, decodes updates, and keeps the receipts that tell each client which of its updates count."""
 
+    rebuilds: ClassVar[bool] = True
     up: Scheme
     down: Scheme
     """These two apply to every client without an entry in `schemes`."""
@@ -331,6 +336,8 @@ Model: TypeAlias = Ref | Delivery
 
 class PlainClientChannel:
     """Trains on the model of the call and sends the result as it is. Its docstrings describe the interface of every client channel."""
+
+    __slots__ = ()
 
     def repeat(self, number: int, model: Model) -> SentUpdate | None:
         """Return the update that was made for this round and model already. A second one would take its values from the residual twice."""

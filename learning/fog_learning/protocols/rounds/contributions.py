@@ -21,7 +21,7 @@ class Valuation(Struct):
     rows: list[dict[int, int]] = field(default_factory=list)
     """Slot -> examples, of each update that is being valued."""
     values: Numbers = field(default_factory=dict)
-    """The numbers of the op; the root sets them."""
+    """The numbers of the op."""
 
     @classmethod
     def of(cls, job: JobFile) -> Valuation | UnsetType:
