@@ -18,13 +18,13 @@ from msgspec.structs import replace
 
 from fog_agent.daemon.certificate.renewer import renewable
 from fog_agent.daemon.core import AgentCore
-from fog_agent.daemon.exchange import AgentExchange
-from fog_agent.daemon.node import contents, ledgers
+from fog_agent.daemon.messaging import AgentExchange
+from fog_agent.daemon.node import dataset_contents, privacy_ledgers
 from fog_agent.daemon.node.gauges import Gauges
-from fog_agent.daemon.node.state import StateDir
-from fog_agent.daemon.process.workers import Workers
+from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.daemon.service import Daemon, Item
 from fog_agent.daemon.supervisor import AgentLimits
+from fog_agent.daemon.worker_processes import Workers
 from fog_agent.shared import hardware_probes
 from fog_agent.shared.config import AgentConfig, datasets, read_config, state_dir
 from fog_common.cli import error_exit, json_envelope, standard_streams
@@ -49,7 +49,7 @@ def run(config: AgentConfig, doubts: Sequence[str] = (), blank: Sequence[str] = 
         log.warning("%s", text)
     from fog_common.bus.mqtt import MqttBus
 
-    ledgers.check_budgets(config)
+    privacy_ledgers.check_budgets(config)
     inbox: Inbox[Item] = Inbox()
     stop_on_signals(inbox.put)  # before any process starts that a signal would leave behind
     state = StateDir(state_dir(config))
@@ -104,7 +104,7 @@ def run(config: AgentConfig, doubts: Sequence[str] = (), blank: Sequence[str] = 
         profile=measure,
     )
     if sets:
-        contents.open_later(sets, inbox.put)
+        dataset_contents.open_later(sets, inbox.put)
     return daemon.run()
 
 
@@ -156,8 +156,8 @@ def _capture(arguments: argparse.Namespace) -> int:
 
 def _ledger(arguments: argparse.Namespace) -> int:
     config = _service_config(arguments)
-    ledgers.create(config, arguments.create)
-    states = ledgers.LedgerWatch(config, state_dir(config)).states()
+    privacy_ledgers.create(config, arguments.create)
+    states = privacy_ledgers.LedgerWatch(config, state_dir(config)).states()
     if problems := [state.problem for state in states if state.problem]:
         raise ConfigError("; ".join(problems))
     lines = [f"privacy ledgers in {state_dir(config) / 'ledgers'}:", *([f"  {state.text}" for state in states] or ["  none"])]
@@ -168,7 +168,7 @@ def _ledger(arguments: argparse.Namespace) -> int:
 def _join(arguments: argparse.Namespace) -> int:
     from fog_agent.commands import install
     from fog_agent.commands.join import join
-    from fog_common.identity.invitation import invitation_in
+    from fog_common.identity.enrolment_token import invitation_in
     from fog_common.system.systemd_units import ETC
 
     path, prefix = arguments.config or arguments.prefix / ETC / "agent.yaml", arguments.prefix

@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from fog_common.wire.api.data_stats import DataStats as DataStats
     from fog_common.wire.api.fleet import NodeSummary as NodeSummary
     from fog_common.wire.api.jobs import JobStatus as JobStatus
-    from fog_common.wire.api.loops import LoopStatus as LoopStatus
     from fog_common.wire.api.models import ModelRow as ModelRow
     from fog_common.wire.api.models import ModelVersion as ModelVersion
     from fog_common.wire.api.plans import DryRun as DryRun
+    from fog_common.wire.api.retraining import LoopStatus as LoopStatus
     from fog_learning import load as load
     from fog_learning.strategies.base import Strategy as Strategy
     from fog_learning.strategies.base import StrategyWrapper as StrategyWrapper
@@ -65,7 +65,7 @@ _HOMES: Final = {
     "fog_common.errors": ("ConfigError", "FogError", "JobFailed", "Refused", "TimedOut", "Unreachable"),
     "fog_common.wire.api.data_stats": ("DataStats",),
     "fog_common.wire.api.fleet": ("NodeSummary",),
-    "fog_common.wire.api.loops": ("LoopStatus",),
+    "fog_common.wire.api.retraining": ("LoopStatus",),
     "fog_common.wire.api.jobs": ("JobStatus",),
     "fog_common.wire.api.models": ("ModelRow", "ModelVersion"),
     "fog_common.wire.api.plans": ("DryRun",),

@@ -22,8 +22,8 @@ from fog_common import config
 from fog_common.bus.base import Bus, BusEvent, Connected, Disconnected, OnEvent, Received
 from fog_common.compat.version import VERSION
 from fog_common.errors import ConfigError, FogError, JobFailed, Refused, TimedOut, TooLarge, Unreachable, WireError
-from fog_common.identity.calls import opened_reply, signed_request
-from fog_common.identity.roles import Holder, Keys
+from fog_common.identity.interfaces import Holder, Keys
+from fog_common.identity.signed_requests import opened_reply, signed_request
 from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.wire import topics
 from fog_common.wire.api.json_form import shown

@@ -18,9 +18,9 @@ from fog_common.config import convert
 from fog_common.errors import ConfigError
 from fog_common.wire.api.data_stats import DataStats
 from fog_common.wire.api.fleet import NodeSummary
-from fog_common.wire.api.loops import LoopStatus
 from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.requests import ListJobs, ListNodes, Ping, ReadLoops, StopLoop
+from fog_common.wire.api.retraining import LoopStatus
 from fog_common.wire.data.data_stats import MIN_ROWS
 from fog_learning.core.registry import METHODS
 from foglearn import submission

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError, WireError
-from fog_common.identity.parcels import packed, unpacked
-from fog_common.identity.roles import Holder
+from fog_common.identity.envelopes import packed, unpacked
+from fog_common.identity.interfaces import Holder
 from fog_common.wire.api.data_stats import DataStats, RelayedStats
 from fog_common.wire.api.requests import ListNodes, ReadDataStats
 from fog_common.wire.data.data_stats import LEAST_COUNT, MIN_ROWS, NodeFigures, StatsAsk

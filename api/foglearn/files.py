@@ -12,11 +12,11 @@ from typing import BinaryIO, Final
 from blake3 import blake3
 
 from fog_common.errors import ConfigError, FogError, TimedOut
-from fog_common.files.check import STEP_BYTES
+from fog_common.files.digest_check import STEP_BYTES
 from fog_common.files.fetch import FileFetch
 from fog_common.files.folder import FileFolder
-from fog_common.files.sealed import PieceOpener, PieceSeal, PieceTerms
-from fog_common.files.sending import PieceSender
+from fog_common.files.sealed_chunks import PieceOpener, PieceSeal, PieceTerms
+from fog_common.files.sender import PieceSender
 from fog_common.files.store import FileStore
 from fog_common.system.bounded_reads import check_size
 from fog_common.wire import topics

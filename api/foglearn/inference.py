@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError, FogError, JobFailed, Refused, TimedOut, Unreachable
 from fog_common.ids import CLOUD_SITE
 from fog_common.runtime.delivery.ingress_sessions import HEAD, in_session
-from fog_common.sealing.grants import USER_WRAPPING
 from fog_common.sealing.sealer import UNKNOWN_KEY, FrameKey, Sealer
+from fog_common.sealing.signed_tables import USER_WRAPPING
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.transfer.endpoint import Address, Arrived, Content, Endpoint, LetterRefused, PublishFrame, TransferLimits
 from fog_common.wire import topics

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError
-from fog_common.wire.api.loops import LoopFile, LoopStatus
 from fog_common.wire.api.requests import StartLoop
+from fog_common.wire.api.retraining import LoopFile, LoopStatus
 from fog_learning.core.job_checks.retrain import require_captured
 from fog_learning.core.job_checks.unused_keys import warnings_in
 from fog_learning.core.job_reader import job_in

@@ -15,7 +15,7 @@ import msgspec
 
 from fog_common.crypto.code_signing import signed
 from fog_common.errors import ConfigError
-from fog_common.files.project import is_safe_name, pack
+from fog_common.files.project_archive import is_safe_name, pack
 from fog_common.files.store import stored_file
 from fog_common.wire.files.projects import MAX_NAME_BYTES, MAX_PROJECT_BYTES, MAX_PROJECT_FILES, ShippedProject, entry_point
 from foglearn.files import upload

@@ -20,7 +20,7 @@ from fog_common import config
 from fog_common.config import suggest
 from fog_common.crypto.code_signing import signed
 from fog_common.errors import ConfigError, TooLarge, WireError
-from fog_common.files.project import unpack
+from fog_common.files.project_archive import unpack
 from fog_common.files.store import stored_file
 from fog_common.ids import checked_id, is_id
 from fog_common.wire import tensors

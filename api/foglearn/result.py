@@ -17,7 +17,7 @@ from fog_common.buffers import is_large, map_file, pieces
 from fog_common.compat.formats import FORMAT
 from fog_common.errors import ConfigError, WireError
 from fog_common.files.folder import FileFolder
-from fog_common.files.spill import spare_disk_bytes
+from fog_common.files.spill_to_disk import spare_disk_bytes
 from fog_common.files.store import MemoryFiles
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import JobResult, ModelCard

@@ -13,7 +13,7 @@ from fog_common.bus.address import address
 from fog_common.bus.base import BrokerConfig
 from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
-from fog_common.identity.files import located
+from fog_common.identity.pem_files import located
 from fog_common.ids import Id, checked_id
 from fog_common.system.bounded_reads import MOST_SECRET_BYTES, read_text
 

@@ -17,8 +17,8 @@ import numpy as np
 
 from bench.cluster.engines import wait_until
 from fog_common.system.ports import free_port
-from fog_common.wire.api.loops import UNDER_WAY
 from fog_common.wire.api.requests import ListJobs, ListModels, ReadJob, ReadLoops, ReadRollout
+from fog_common.wire.api.retraining import UNDER_WAY
 from foglearn.demo.retraining_loop import LABELS, ShiftScenario, capturing, demo_data
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from foglearn.following import insist

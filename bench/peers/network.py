@@ -32,7 +32,7 @@ exec "$@"
 
 def isolated(*command: str) -> list[str]:
     """The command as process 1 of new namespaces. When it ends, or this process does, the kernel kills all that it has started."""
-    tether = [sys.executable, "-m", "fog_common.system.tether", str(os.getpid())]
+    tether = [sys.executable, "-m", "fog_common.system.die_with_parent", str(os.getpid())]
     return [*tether, "unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child", "sh", "-ec", _SETUP, "sh", *command]
 
 

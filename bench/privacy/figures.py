@@ -84,7 +84,7 @@ def cpu() -> dict[str, dict[str, Any]]:
 def _our_sum(nodes: int, gone: int) -> dict[str, float]:
     import numpy as np
 
-    from fog_agent.worker.log_folder import LogFolder
+    from fog_agent.worker.task_log_folder import LogFolder
     from fog_common.identity.keyring import Keyring
     from fog_common.system.heap import keep_freed_memory
     from fog_lab.testbed.secure_sum import HEAD, SecureSum

@@ -7,12 +7,12 @@ from typing import Any, Final
 
 from fog_agent.daemon import effects as do
 from fog_agent.daemon.core import AgentCore, Sample
-from fog_agent.daemon.exchange import AgentExchange, Outgoing
+from fog_agent.daemon.messaging import AgentExchange, Outgoing
 from fog_common.runtime.machine import RoundRecord, Waiting
 from fog_common.telemetry.metrics import NODE_GAUGES, USES, joules
+from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.messages import DesiredJob, Heartbeat, Profile, TaskState, WorkerState
 from fog_common.wire.control.usage import Mark, Usage
-from fog_common.wire.planes import Planes
 
 FLEET: Final = "main"
 JOB: Final = "scale"

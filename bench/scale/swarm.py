@@ -16,7 +16,7 @@ from paho.mqtt.enums import CallbackAPIVersion
 
 from bench.scale.agents import StandInAgent, stand_ins
 from fog_common.bus.base import BrokerConfig, Connected, Received
-from fog_common.bus.client import opened
+from fog_common.bus.paho_client import opened
 from fog_common.bus.tls import tls_context
 
 AT_ONCE: Final = 50

@@ -13,8 +13,8 @@ from math import isfinite
 from fog_common.files.store import FileStore, MemoryFiles
 from fog_common.runtime.effects import Result
 from fog_common.runtime.machine import RoundRecord
+from fog_common.wire.api.access_control import NodeRecord, OperatorRole
 from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, PAUSED, WAITING
-from fog_common.wire.api.trust import NodeRecord, OperatorRole
 from fog_common.wire.control.messages import Announce, Goodbye, Heartbeat, HeartbeatDelta, Identify, Placement, Presence, Reply
 from fog_common.wire.tensors import Buffer
 from fog_coordinator.files.holdings import Holdings

@@ -11,7 +11,7 @@ from typing import Final, cast
 from fog_common.crypto.cipher import Cipher
 from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.errors import WireError
-from fog_common.identity.roles import Holder, HolderKind
+from fog_common.identity.interfaces import Holder, HolderKind
 from fog_common.wire.types import CipherName
 
 CERTIFICATE_BYTES: Final = 480
@@ -34,7 +34,7 @@ class SeededPrimitives:
 
 
 class SimKeys:
-    """See fog_common.identity.roles.Keys."""
+    """See fog_common.identity.interfaces.Keys."""
 
     def __init__(self, name: str, kind: HolderKind, seed: int) -> None:
         self.certificate = f"{kind} {name}".encode().ljust(CERTIFICATE_BYTES)

@@ -7,7 +7,7 @@ from functools import partial
 
 from fog_common.energy.hardware import radio_of
 from fog_common.energy.model import Parts
-from fog_common.energy.tail import Tail
+from fog_common.energy.radio_tail import Tail
 from fog_sim.cell import Allowance, Band, Terminal
 from fog_sim.kernel import Action, Kernel
 from fog_sim.links import LinkModel

@@ -13,18 +13,18 @@ from msgspec.structs import replace
 from fog_agent.daemon import effects as agent_effects
 from fog_agent.daemon.assignments import Stored
 from fog_agent.daemon.core import AgentCore, Sample
-from fog_agent.daemon.exchange import AgentExchange
+from fog_agent.daemon.messaging import AgentExchange
 from fog_agent.daemon.supervisor import AgentLimits
 from fog_agent.shared.traffic_budget import Date
 from fog_common.bus.base import BusEvent
 from fog_common.energy.hardware import board_of
 from fog_common.energy.model import Parts
 from fog_common.errors import WireError
-from fog_common.files.sealed import PieceOpener, open_spool
-from fog_common.identity.roles import Keys
+from fog_common.files.sealed_chunks import PieceOpener, open_spool
+from fog_common.identity.interfaces import Keys
 from fog_common.telemetry.metrics import USES, joules
-from fog_common.telemetry.speed import Speed, speed_facts
-from fog_common.wire.control.link import TransferState
+from fog_common.telemetry.node_speed import Speed, speed_facts
+from fog_common.wire.control.link_report import TransferState
 from fog_common.wire.control.logs import LogPiece
 from fog_common.wire.control.messages import Placement, Profile, WorkerState
 from fog_common.wire.data.data_stats import StatsAnswer

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
-from fog_agent.shared.frames import State, WorkerSetup
+from fog_agent.shared.pipe_frames import State, WorkerSetup
 from fog_agent.worker import hosting
 from fog_agent.worker.core import WorkerCore
 from fog_agent.worker.effects import Connect, Note, Prepare, Reslot, Subscribe, Trace, Unsubscribe
@@ -22,11 +22,11 @@ from fog_common.disclosure import problem_of, public
 from fog_common.energy.hardware import Board
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, OpError
-from fog_common.identity.roles import Keys
-from fog_common.runtime.checkpoints.personalised_models import KEEP
+from fog_common.identity.interfaces import Keys
 from fog_common.runtime.checkpoints.record import Record
 from fog_common.runtime.effects import Compute, Persist, Withdraw
-from fog_common.runtime.requests import Respond
+from fog_common.runtime.personalised_models import KEEP
+from fog_common.runtime.serving_events import Respond
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire.control.messages import DesiredJob, Profile, WorkerState
 from fog_coordinator.placement.simple import data_task

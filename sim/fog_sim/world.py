@@ -15,7 +15,7 @@ from msgspec.structs import asdict, replace
 
 from fog_agent.daemon.supervisor import AgentLimits
 from fog_common.errors import ConfigError, TimedOut
-from fog_common.identity.roles import HolderKind, Keys
+from fog_common.identity.interfaces import HolderKind, Keys
 from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.runtime.checkpoints.record import Record
 from fog_common.wire.api.json_form import shown

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from fog_agent.daemon.process.workers import resident_bytes
+from fog_agent.daemon.worker_processes import resident_bytes
 from fog_common.bus.base import BrokerConfig
 from fog_common.runtime.machine import Peer
 from fog_common.wire import topics

@@ -19,7 +19,7 @@ SPAWNER = """
 import sys
 sys.path.insert(0, {support!r})
 import fake_worker
-from fog_agent.daemon.process.spawner import Spawner
+from fog_agent.worker.spawner import Spawner
 spawner = Spawner(sys.argv[1], fake_worker.main, sys.stdin.fileno())
 print("ready", flush=True)
 spawner.run()

@@ -20,7 +20,7 @@ from fog_common.bus import connection
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig, Connected, Denied, Disconnected, Received, Will
 from fog_common.bus.mqtt import MqttBus
-from fog_common.bus.sendqueue import MAX_TRIES
+from fog_common.bus.send_queue import MAX_TRIES
 from fog_common.errors import ConfigError, TooLarge
 from foglearn.fleet.broker import Broker, find_mosquitto
 from support.broker import Inbox, needs

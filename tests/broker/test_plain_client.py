@@ -8,7 +8,7 @@ from contextlib import closing
 import paho.mqtt.client as paho
 import pytest
 
-from fog_common.bus import client, connection
+from fog_common.bus import connection, paho_client
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig, Connected, Disconnected
 from fog_common.bus.mqtt import MqttBus
@@ -23,13 +23,13 @@ PRIVATE = [("_sock_recv",), ("_sock_send",), ("_loop_rc_handle",), ("_send_pingr
 def without(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     def rename(*names: str) -> None:
         reimported(monkeypatch, paho, *names)
-        monkeypatch.setattr(connection, "client_class", reimported(monkeypatch, client).client_class)
+        monkeypatch.setattr(connection, "client_class", reimported(monkeypatch, paho_client).client_class)
 
     return rename
 
 
 def test_the_tested_paho_needs_no_fallback() -> None:
-    assert client.client_class() is client.PahoClient
+    assert paho_client.client_class() is paho_client.PahoClient
 
 
 @pytest.mark.parametrize("names", PRIVATE, ids=lambda names: names[0])

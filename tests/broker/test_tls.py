@@ -17,8 +17,8 @@ from fog_common.bus.base import BrokerConfig, Connected, Disconnected
 from fog_common.bus.mqtt import MqttBus
 from fog_common.errors import ConfigError, Refused
 from fog_common.identity import authority
+from fog_common.identity.certificate_check import checked_certificates
 from fog_common.identity.config import IdentityConfig
-from fog_common.identity.findings import checked_certificates
 from fog_common.system.ports import free_port
 from fogctl import app as fogctl
 from foglearn.client import Client

@@ -15,10 +15,10 @@ from msgspec.msgpack import decode, encode
 from compat.record_fleets import CAPTURED_ROWS, NODES, SERVED
 from fog_agent.daemon.node.assignment_files import DIGEST_BYTES, ENDS, TERM, AssignmentFiles
 from fog_agent.shared.capture_config import CapturePolicy
+from fog_agent.shared.capture_store import CaptureStore
 from fog_agent.shared.captured_rows import Feedback
-from fog_agent.worker.log_folder import LogFolder
-from fog_agent.worker.monitor.capture_store import CaptureStore
 from fog_agent.worker.monitor.drift_tracker import DriftWatch
+from fog_agent.worker.task_log_folder import LogFolder
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.privacy.ledger import LedgerFolder
 from fog_coordinator.shell.restore import restore

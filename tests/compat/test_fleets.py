@@ -18,7 +18,7 @@ from msgspec.msgpack import decode, encode
 import fog_learning
 from compat.record_fleets import JOBS, NODES, SERVED, agent_options
 from e2e.conftest import PATIENCE_S, Fleet
-from fog_agent.daemon.node.state import StateDir
+from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.shared import hardware_probes
 from fog_agent.worker.hosting import current, program_of
 from fog_common.files.folder import FileFolder

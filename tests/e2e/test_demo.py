@@ -105,7 +105,7 @@ def test_the_demo_shows_the_text_of_an_error_that_its_agents_withhold(commands: 
 @pytest.mark.slow
 def test_the_demo_names_a_process_that_ended(commands: Commands):
     demo = begun(commands)
-    spawner = next(process for process in commands.alive() if "fog_agent.daemon.process.spawner" in process.cmdline())
+    spawner = next(process for process in commands.alive() if "fog_agent.worker.spawner" in process.cmdline())
     spawner.kill()
     _, said = demo.communicate(timeout=PATIENCE_S)
     assert (demo.returncode, said.splitlines()[-1]) == (1, "error: spawner ended: killed by SIGKILL: ready")

@@ -28,12 +28,12 @@ from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected,
 from fog_common.bus.mqtt import MqttBus
 from fog_common.identity.authority import Authority
 from fog_common.identity.config import IdentityConfig
-from fog_common.identity.invitation import Invitation, invitation_in
+from fog_common.identity.enrolment_token import Invitation, invitation_in
+from fog_common.identity.interfaces import HolderKind
 from fog_common.identity.keyring import Keyring
 from fog_common.identity.keys import point_of
-from fog_common.identity.roles import HolderKind
 from fog_common.ids import COORDINATOR
-from fog_common.sealing.grants import WRAPPING
+from fog_common.sealing.signed_tables import WRAPPING
 from fog_common.system import systemd_units
 from fog_common.system.ports import free_port
 from fog_common.wire import topics

@@ -13,7 +13,7 @@ import yaml
 
 from e2e.conftest import PATIENCE_S, Fleet
 from fog_agent import app as agent
-from fog_common.identity.invitation import invitation_in
+from fog_common.identity.enrolment_token import invitation_in
 from fog_common.ids import COORDINATOR
 from fog_common.system.ports import HOST, free_port
 from fog_common.wire.api.requests import ReadNode

@@ -17,11 +17,11 @@ from playwright.sync_api import expect
 
 import foglearn
 from e2e.conftest import Fleet
-from fog_agent.worker.monitor.capture_store import CaptureStore
+from fog_agent.shared.capture_store import CaptureStore
 from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.identity.keyring import Keyring
-from fog_common.sealing.grants import WRAPPING
 from fog_common.sealing.sealer import Sealer, job_key
+from fog_common.sealing.signed_tables import WRAPPING
 from fog_common.wire import topics
 from fog_common.wire.control import messages
 from foglearn.demo.retraining_loop import capturing, post_json

@@ -14,8 +14,8 @@ import numpy as np
 import pytest
 from bench.attacks.fleet import MEMBER, GuardedFleet
 
-from fog_agent.daemon.node.providers import providers_text
-from fog_agent.daemon.process.workers import children
+from fog_agent.commands.provider_check import providers_text
+from fog_agent.daemon.worker_processes import children
 from fog_common.errors import ConfigError
 from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.serving.deployment import ProviderState

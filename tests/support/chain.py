@@ -10,7 +10,7 @@ import numpy as np
 
 from fog_common.files.store import MemoryFiles
 from fog_common.runtime.machine import Delivered, Event, Handle, Machine, Peer, Ran, RunOn, Send, Started, WakeAt, Woke
-from fog_common.runtime.requests import Deployed, Requested, Respond
+from fog_common.runtime.serving_events import Deployed, Requested, Respond
 from fog_common.wire.serving.deployment import Deployment, Export, Release
 from fog_common.wire.serving.split import Hop, NodeSplit, SegmentChain
 from fog_lab.campaigns.blocks import INPUT, StandinBlocks

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from fog_common.bus.base import Received
 from fog_common.identity.authority import Authority
-from fog_common.identity.invitation import Invitation
+from fog_common.identity.enrolment_token import Invitation
 from fog_common.identity.keyring import Keyring, signature_of
 from fog_common.identity.keys import PrivateKey, point_of
 from fog_common.wire import topics

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_agent.shared.frames import State, WorkerSetup
+from fog_agent.shared.pipe_frames import State, WorkerSetup
 from fog_agent.worker import hosting
 from fog_agent.worker.core import WorkerCore
 from fog_agent.worker.effects import Note, PublishReply, Trace
@@ -16,7 +16,7 @@ from fog_common.runtime.checkpoints.index import CheckpointIndex
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.machine import Peer
 from fog_common.runtime.refs import NoDisk
-from fog_common.runtime.requests import Respond
+from fog_common.runtime.serving_events import Respond
 from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_common.wire.serving.deployment import Deployment, Export, Release, ServingState, Signature, TensorSpec
 from fog_learning.core.backend import open_backend

@@ -13,9 +13,9 @@ import sys
 import threading
 
 from fog_agent.shared import pipe
-from fog_agent.shared.frames import Assign, State, Stop, WorkerSetup
+from fog_agent.shared.pipe_frames import Assign, State, Stop, WorkerSetup
+from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.messages import WorkerState
-from fog_common.wire.planes import Planes
 
 
 def main(fd: int) -> int:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from fog_common.identity.authority import Authority
+from fog_common.identity.interfaces import HolderKind
 from fog_common.identity.keyring import Keyring
 from fog_common.identity.keys import new_key, point_of
-from fog_common.identity.roles import HolderKind
 
 FAR = 4e9
 """A Unix time in the year 2096."""

@@ -5,10 +5,10 @@ from msgspec.structs import replace
 
 from fog_agent.daemon.core import AgentCore
 from fog_agent.shared.capture_config import CapturePolicy
-from fog_agent.shared.frames import WorkerSetup
+from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.worker.monitor.monitor import Monitor
 from fog_common.bus.base import BrokerConfig
-from fog_common.runtime.requests import Offering
+from fog_common.runtime.serving_events import Offering
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.requests import ReadLoops, StartLoop
 from fog_common.wire.data.inputs import Inputs

@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.bus.base import Connected, Received
-from fog_common.identity.invitation import Invitation
+from fog_common.identity.enrolment_token import Invitation
 from fog_common.identity.keyring import Keyring
 from fog_common.identity.keys import PrivateKey
 from fog_common.wire import topics

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.worker.http.routes import InferenceApp
 from fog_agent.worker.http.server import HttpServer
-from fog_common.runtime.requests import Offering
+from fog_common.runtime.serving_events import Offering
 from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_learning.serving.inference.checks import request_problem
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferReply, InferRequest

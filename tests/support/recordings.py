@@ -15,11 +15,11 @@ import numpy as np
 from msgspec.structs import replace
 
 from compat.record_fleets import FLEETS, NODES, killed_job, write_photos, write_table
-from fog_agent.daemon.node.state import StateDir
+from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.shared.policy import Policy
 from fog_agent.worker.checkpoint_store import CheckpointStore
 from fog_common.files.folder import FileFolder
-from fog_common.files.project import unpack
+from fog_common.files.project_archive import unpack
 from fog_common.files.store import FileStore
 from fog_common.privacy.ledger import LedgerFolder
 from fog_common.runtime.checkpoints import record

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Waiting
 from fog_common.telemetry.metrics import USES, joules, refused
-from fog_common.wire.control.link import DOWNLOADED, LINK_RECEIVED, LINK_SENT, LinkReport
+from fog_common.wire.byte_counters import Planes
+from fog_common.wire.control.link_report import DOWNLOADED, LINK_RECEIVED, LINK_SENT, LinkReport
 from fog_common.wire.control.messages import Heartbeat, Profile, WorkerState
-from fog_common.wire.planes import Planes
 from support.stand_ins import StandIn
 
 GAUGES = {

@@ -12,6 +12,7 @@ from fog_common.errors import WireError
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.json_form import shown
 from fog_common.wire.api.requests import Body, Question
+from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.messages import (
     Announce,
     Control,
@@ -30,7 +31,6 @@ from fog_common.wire.control.messages import (
     WorkerState,
 )
 from fog_common.wire.control.table_delta import expanded
-from fog_common.wire.planes import Planes
 from fog_common.wire.types import LARGEST
 from fog_coordinator.core import Core
 from fog_coordinator.routing import requests

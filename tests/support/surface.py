@@ -136,7 +136,7 @@ def configuration_keys() -> Iterator[str]:
     from fog_common.compat.aliases import JOULES_PER_BYTE
     from fog_common.energy.model import WITHOUT_SENSOR, EnergyConfig
     from fog_common.energy.sensors import SENSORS
-    from fog_common.wire.api.loops import LoopFile
+    from fog_common.wire.api.retraining import LoopFile
     from fog_coordinator.shell.config import CoordinatorConfig
     from fog_sim.faults import Schedule
     from fog_sim.links import Fleet

@@ -24,11 +24,11 @@ import threading
 from functools import cache, partial
 from importlib import import_module
 
-from fog_agent.daemon.process.forked import Forked
-from fog_agent.daemon.process.spawner import Spawner, warm_up
+from fog_agent.shared.spawner_connection import Forked
+from fog_agent.worker.spawner import Spawner, warm_up
 from fog_common.system.child_process import environment
 
-SPAWNER = "fog_agent.daemon.process.spawner"
+SPAWNER = "fog_agent.worker.spawner"
 LATER_IMPORTS = {
     "fog_agent.app": ("fog_common.bus.mqtt",),
     "fog_coordinator.shell.app": ("fog_coordinator.shell.process", "sqlalchemy.dialects.sqlite"),

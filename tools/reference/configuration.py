@@ -8,7 +8,7 @@ from typing import Final
 from msgspec import Struct
 
 from fog_agent.shared.config import AgentConfig
-from fog_common.wire.api.loops import LoopFile
+from fog_common.wire.api.retraining import LoopFile
 from fog_coordinator.shell.config import CoordinatorConfig
 from fog_sim.faults import Schedule
 from fog_sim.links import Fleet

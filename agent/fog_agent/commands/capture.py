@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from fog_agent.shared.capture_config import stored_models
+from fog_agent.shared.capture_store import CaptureStore
 from fog_agent.shared.captured_rows import CapturedRow, Feedback
-from fog_agent.worker.monitor.capture_store import CaptureStore
 from fog_agent.worker.monitor.feedback import MOST_LABELS
 from fog_common.errors import ConfigError
 from fog_common.wire.text import listed, printable

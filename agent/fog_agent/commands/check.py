@@ -13,12 +13,12 @@ from typing import Any, Final
 
 import msgspec
 
+from fog_agent.commands.provider_check import providers_text
 from fog_agent.daemon.certificate.renewer import renewed
-from fog_agent.daemon.node.contents import opened
+from fog_agent.daemon.node.dataset_contents import opened
 from fog_agent.daemon.node.gauges import Gauges
-from fog_agent.daemon.node.ledgers import check_budgets
-from fog_agent.daemon.node.providers import providers_text
-from fog_agent.daemon.node.state import StateDir
+from fog_agent.daemon.node.privacy_ledgers import check_budgets
+from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.shared import hardware_probes
 from fog_agent.shared.config import AgentConfig, datasets, state_dir
 from fog_agent.shared.withheld_errors import WithheldError, recorded
@@ -119,9 +119,7 @@ def _workers(config: AgentConfig) -> str:
 
         METHODS.allow(config.methods)
     if config.spawner and not _is_socket(config.spawner):
-        raise ConfigError(
-            f"spawner: no socket at {config.spawner}; start `python -m fog_agent.daemon.process.spawner --socket {config.spawner}` first"
-        )
+        raise ConfigError(f"spawner: no socket at {config.spawner}; start `python -m fog_agent.worker.spawner --socket {config.spawner}` first")
     if not hardware_probes.can_train(config):
         return (
             "torch is not installed, so this node cannot train or evaluate (it can aggregate with numpy, and serve with onnxruntime); install "
@@ -204,7 +202,7 @@ def _current(config: AgentConfig) -> AgentConfig:
 
 
 def _identity(config: AgentConfig) -> str:
-    from fog_common.identity.findings import checked_certificates
+    from fog_common.identity.certificate_check import checked_certificates
 
     config = _current(config)
     line = checked_certificates(config.node, config.broker, config.identity)

@@ -18,7 +18,7 @@ from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected,
 from fog_common.bus.mqtt import MqttBus
 from fog_common.bus.tls import CLOCK_SET_AT
 from fog_common.errors import Refused, Unreachable, WireError
-from fog_common.identity.invitation import Invitation
+from fog_common.identity.enrolment_token import Invitation
 from fog_common.identity.keyring import signature_of, signed_kind
 from fog_common.identity.keys import PrivateKey, certificate_text, point_of
 from fog_common.wire import topics

@@ -7,7 +7,7 @@ from typing import Final
 
 from fog_agent.shared.config import AgentConfig, load_config
 from fog_common.errors import ConfigError
-from fog_common.identity.files import NAMED_KEYS
+from fog_common.identity.pem_files import NAMED_KEYS
 from fog_common.system.board import has_nvidia_driver, is_jetson
 from fog_common.system.systemd_units import Unit, hidden, templates
 

@@ -19,9 +19,9 @@ from fog_agent.shared.config import AgentConfig
 from fog_common import config
 from fog_common.config.editing import keys_in, replaced
 from fog_common.errors import ConfigError, Refused
-from fog_common.identity.files import located
-from fog_common.identity.invitation import Invitation
+from fog_common.identity.enrolment_token import Invitation
 from fog_common.identity.keys import PrivateKey, certificate_text, key_text, new_key, read_key
+from fog_common.identity.pem_files import located
 from fog_common.ids import CLOUD_SITE
 from fog_common.system.bounded_reads import read_at_most
 from fog_common.system.credentials import write_whole

@@ -21,14 +21,14 @@ from fog_agent.daemon.link_monitor import AGENT, LinkMonitor
 from fog_agent.daemon.link_probes import LinkProbe
 from fog_agent.daemon.supervised_job import Slot, answers, serves_steadily
 from fog_agent.daemon.supervisor import AgentLimits, Supervisor
-from fog_agent.shared.frames import LinkTerms
+from fog_agent.shared.pipe_frames import LinkTerms
 from fog_agent.shared.traffic_budget import Date
 from fog_common.bus.base import LinkStats
 from fog_common.errors import WireError
 from fog_common.ids import COORDINATOR, is_id
-from fog_common.telemetry.speed import SPEED_GAUGES, speed_facts
+from fog_common.telemetry.node_speed import SPEED_GAUGES, speed_facts
 from fog_common.wire.control.fragments import dropping, smallest
-from fog_common.wire.control.link import LinkKind, TransferState
+from fog_common.wire.control.link_report import LinkKind, TransferState
 from fog_common.wire.control.logs import PRIVATE_LOG, LogPiece, LogQuery
 from fog_common.wire.control.messages import (
     MOST_WARNINGS,

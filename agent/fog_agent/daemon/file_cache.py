@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from fog_agent.daemon.effects import Effect, Say, SendFileFrame, UnsealPieces
 from fog_common.files.fetch import FileFetch
-from fog_common.files.sealed import PieceTerms
+from fog_common.files.sealed_chunks import PieceTerms
 from fog_common.files.store import FileStore, MemoryFiles, digest_in
 from fog_common.wire.control.messages import DesiredJob
 from fog_common.wire.serving.deployment import FileState, StoredFile

@@ -7,7 +7,7 @@ from random import Random
 from typing import Final
 
 from fog_agent.daemon.effects import Effect, Say, ShowPresence
-from fog_common.wire.control.link import SLOW_HEARTBEAT_S
+from fog_common.wire.control.link_report import SLOW_HEARTBEAT_S
 from fog_common.wire.control.messages import Presence
 
 COALESCE_S: Final = 0.05

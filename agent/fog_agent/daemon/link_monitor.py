@@ -9,7 +9,7 @@ from fog_agent.daemon.transfer_progress import TransferWatch, longest
 from fog_agent.shared.policy import Policy
 from fog_agent.shared.traffic_budget import TrafficCount
 from fog_common.bus.base import LinkStats
-from fog_common.wire.control.link import ABSENCE_LENGTH, LinkReport, TransferState
+from fog_common.wire.control.link_report import ABSENCE_LENGTH, LinkReport, TransferState
 from fog_common.wire.text import printable
 
 AGENT: Final = ""

@@ -5,9 +5,9 @@ from __future__ import annotations
 from fog_agent.daemon.core import AgentCore
 from fog_agent.shared.config import AgentConfig
 from fog_common.telemetry.exposition import CONTENT_TYPE, Exposition
+from fog_common.telemetry.http_server import Page, Pages
+from fog_common.telemetry.inference_counters import REQUESTS, add_requests
 from fog_common.telemetry.metrics import Samples, add_link, add_node, add_worker
-from fog_common.telemetry.pages import Page, Pages
-from fog_common.telemetry.requests import REQUESTS, add_requests
 
 HOST = "127.0.0.1"
 

@@ -14,22 +14,22 @@ from msgspec.structs import replace
 from fog_agent.daemon import effects as do
 from fog_agent.daemon.certificate.renewer import Renewed, Renewer
 from fog_agent.daemon.core import AgentCore
-from fog_agent.daemon.exchange import AgentExchange, Spoken
+from fog_agent.daemon.messaging import AgentExchange, Spoken
 from fog_agent.daemon.node.assignment_files import AssignmentFiles
-from fog_agent.daemon.node.contents import Opened
 from fog_agent.daemon.node.data_stats import measure_later
+from fog_agent.daemon.node.dataset_contents import Opened
 from fog_agent.daemon.node.gauges import Gauges
-from fog_agent.daemon.node.ledgers import LedgerWatch
-from fog_agent.daemon.node.logfile import LogFile
-from fog_agent.daemon.node.state import StateDir
+from fog_agent.daemon.node.privacy_ledgers import LedgerWatch
+from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.daemon.node.traffic_file import TrafficFile
 from fog_agent.daemon.node.unsealing import Unsealed, unseal_later
-from fog_agent.daemon.process.workers import Ended, Reported, WorkerEvent, Workers
+from fog_agent.daemon.node.worker_logs import LogFile
 from fog_agent.daemon.supervisor import CANNOT_START
+from fog_agent.daemon.worker_processes import Ended, Reported, WorkerEvent, Workers
 from fog_agent.shared.capture_config import stored_models
 from fog_agent.shared.config import AgentConfig
-from fog_agent.shared.frames import LinkTerms
 from fog_agent.shared.http_config import HttpConfig
+from fog_agent.shared.pipe_frames import LinkTerms
 from fog_agent.shared.traffic_budget import Date
 from fog_agent.shared.training_policy import Governor
 from fog_common.bus.base import Bus, BusEvent, Connected, Disconnected, Received
@@ -198,7 +198,7 @@ class Daemon:
         if now >= self._expire_at:
             self._expire_at = now + EXPIRE_S
             if stored_models(self._state.folder):
-                from fog_agent.worker.monitor.capture_store import expire_stores
+                from fog_agent.shared.capture_store import expire_stores
 
                 threading.Thread(target=expire_stores, args=(self._state.folder,), name="expire", daemon=True).start()
         self._pulse.beat(now)

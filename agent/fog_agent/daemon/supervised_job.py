@@ -7,7 +7,7 @@ from typing import Any, Final
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from fog_common.wire.control.link import DOWNLOADED
+from fog_common.wire.control.link_report import DOWNLOADED
 from fog_common.wire.control.messages import DesiredJob, WorkerState
 from fog_common.wire.serving.deployment import FileState
 from fog_common.wire.text import printable

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fog_common.wire.control.link import MAX_TRANSFERS, TransferState
+from fog_common.wire.control.link_report import MAX_TRANSFERS, TransferState
 
 SHOWN_AFTER_S: Final = 1.5
 """Quicker transfers are over before anybody could look."""

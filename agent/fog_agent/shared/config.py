@@ -27,9 +27,9 @@ from fog_common.energy.model import EnergyConfig
 from fog_common.energy.sensors import check_reader
 from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
-from fog_common.identity.files import located
+from fog_common.identity.pem_files import located
 from fog_common.ids import Id
-from fog_common.wire.control.link import LinkKind
+from fog_common.wire.control.link_report import LinkKind
 from fog_common.wire.facts import Link
 from fog_common.wire.serving.deployment import Provider
 
@@ -147,7 +147,7 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     that memory stays in use between jobs. Restart the agent after upgrading torch or foglearn. This key cannot be combined with `spawner` or
     `worker_command`."""
     spawner: str = ""
-    """The Unix socket of a warm spawner that several agents on one machine share. Start it with `python -m fog_agent.daemon.process.spawner --socket
+    """The Unix socket of a warm spawner that several agents on one machine share. Start it with `python -m fog_agent.worker.spawner --socket
     PATH`. It exits when its standard input closes."""
     worker_command: tuple[str, ...] = ()
     """The command that starts a worker instead of `python -m fog_agent.worker`, for example to run it under `nice`. The agent appends `--fd N`.

@@ -7,9 +7,9 @@ from typing import Final
 
 from msgspec import UNSET, UnsetType
 
-from fog_agent.shared.frames import WorkerSetup
+from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_common.disclosure import SEE_CHECK, as_problem
-from fog_common.identity.roles import Keys
+from fog_common.identity.interfaces import Keys
 from fog_common.sealing.error_details import MAX_ERRORS, MAX_LENGTH, new_reference, sealed_details
 from fog_common.wire.control.messages import DesiredJob
 from fog_common.wire.security.signatures import SealedParcel

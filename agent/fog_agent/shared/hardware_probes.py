@@ -17,9 +17,9 @@ from fog_agent.shared.state_files import encode_state, read_state
 from fog_common.compat.version import version
 from fog_common.crypto.aes_support import has_aes
 from fog_common.energy.battery import battery_folder
-from fog_common.identity.files import certificate_in
+from fog_common.identity.pem_files import certificate_in
 from fog_common.system.sysfs import number, text, whole
-from fog_common.telemetry.speed import Speed, speed_facts
+from fog_common.telemetry.node_speed import Speed, speed_facts
 from fog_common.wire.control.messages import Profile
 from fog_common.wire.types import LARGEST
 from fog_common.wire.versions import OLDEST_PEER

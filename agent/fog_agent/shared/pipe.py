@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from fog_agent.shared.frames import Frame
+from fog_agent.shared.pipe_frames import Frame
 from fog_common.errors import TooLarge, WireError
 
 MAX_FRAME_BYTES: Final = 64 * 1024 * 1024

@@ -9,8 +9,8 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from fog_agent.shared.frames import Throttle
-from fog_common.telemetry.requests import BUCKETS, SECONDS
+from fog_agent.shared.pipe_frames import Throttle
+from fog_common.telemetry.inference_counters import BUCKETS, SECONDS
 from fog_common.wire.control.messages import WorkerState
 
 COOLER_CELSIUS: Final = 5.0

@@ -2,7 +2,7 @@
 
     {state}/jobs/{job}/blobs/{digest}
     {state}/jobs/{job}/saves/{task}/{label}.save       (replicas of other nodes' tasks: saves/{task}/{label}.replica)
-    {state}/jobs/{job}/logs/{task}/{number}.entry      (fog_agent.worker.log_folder)
+    {state}/jobs/{job}/logs/{task}/{number}.entry      (fog_agent.worker.task_log_folder)
 
 The blobs of a Save are written first, then its record (fog_agent.worker.durable_folder); then both folders are fsynced. A torn
 file is never read, because a record counts only under its final name and if all its blobs are there with their size.
@@ -28,10 +28,10 @@ from typing import Final
 from msgspec import Struct
 
 from fog_agent.worker.durable_folder import DurableFolder
-from fog_agent.worker.log_folder import LogFolder
+from fog_agent.worker.task_log_folder import LogFolder
 from fog_common.buffers import MappedFile, content_digest, map_file
 from fog_common.errors import WireError
-from fog_common.files.spill import RESERVED_BYTES, spare_disk_bytes
+from fog_common.files.spill_to_disk import RESERVED_BYTES, spare_disk_bytes
 from fog_common.runtime.checkpoints import record as checkpoints
 from fog_common.runtime.checkpoints.index import CheckpointIndex, kept
 from fog_common.runtime.checkpoints.record import Record

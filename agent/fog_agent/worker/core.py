@@ -25,7 +25,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from fog_agent.shared.error_filter import ErrorFilter, is_private
-from fog_agent.shared.frames import State, WorkerSetup
+from fog_agent.shared.pipe_frames import State, WorkerSetup
 from fog_agent.worker import hosting
 from fog_agent.worker.checkpoint_queue import CheckpointQueue
 from fog_agent.worker.counters import UsageCounter, WorkerFigures
@@ -39,13 +39,13 @@ from fog_common.errors import FogError, WireError
 from fog_common.runtime.effects import Changed, Compute, Listen, Persist, Raised
 from fog_common.runtime.host.host import Host
 from fog_common.runtime.machine import Numbers
-from fog_common.runtime.requests import Respond
+from fog_common.runtime.serving_events import Respond
 from fog_common.transfer.endpoint import PublishFrame
-from fog_common.transfer.sizing import LinkRates
+from fog_common.transfer.frame_sizes import LinkRates
 from fog_common.wire import topics
+from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.fragments import smallest
 from fog_common.wire.control.messages import DesiredJob, WorkerState
-from fog_common.wire.planes import Planes
 from fog_common.wire.security.privacy import EPSILON_SPENT
 from fog_learning.core.op import no_step
 from fog_learning.core.op_table import Op

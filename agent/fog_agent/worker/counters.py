@@ -10,10 +10,10 @@ from fog_common.energy.model import Parts
 from fog_common.runtime.checkpoints.record import Record
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.host.host import Host
-from fog_common.telemetry.requests import COUNTS
-from fog_common.transfer.letters import PublishFrame
+from fog_common.telemetry.inference_counters import COUNTS
+from fog_common.transfer.messages import PublishFrame
+from fog_common.wire.byte_counters import SAVED, SENT_AS, ByteUse
 from fog_common.wire.control.usage import Mark, Usage
-from fog_common.wire.planes import SAVED, SENT_AS, ByteUse
 from fog_common.wire.types import FEW
 from fog_learning.core.op_table import Op
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from fog_agent.shared.frames import State
+from fog_agent.shared.pipe_frames import State
 from fog_common.runtime.effects import Compute, Persist, Withdraw
-from fog_common.runtime.requests import Respond
+from fog_common.runtime.serving_events import Respond
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire.control.messages import DesiredJob
 

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
-from fog_agent.shared.frames import WorkerSetup
+from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.worker.effects import Note
 from fog_common.compat.formats import CHECKPOINT_FORMAT, FORMAT
 from fog_common.disclosure import framed, problem_of
@@ -17,13 +17,13 @@ from fog_common.errors import FogError, OpError, WireError
 from fog_common.files.store import FileStore
 from fog_common.ids import TIERS
 from fog_common.runtime.checkpoints.index import CheckpointIndex
-from fog_common.runtime.checkpoints.personalised_models import MESSAGES, OwnTerms
 from fog_common.runtime.checkpoints.record import Codebook, Program, Record, unknown_version
 from fog_common.runtime.checkpoints.task_log import TaskLog
 from fog_common.runtime.delivery.consent_gate import RowGate
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.host.host import Host
 from fog_common.runtime.machine import Numbers, OpNumbers, Peer
+from fog_common.runtime.personalised_models import MESSAGES, OwnTerms
 from fog_common.runtime.refs import BlobTable, Codec, Disk, Refs
 from fog_common.sealing.sealer import Sealer
 from fog_common.transfer.blobs import Space
@@ -59,7 +59,7 @@ class Prepared(Struct, frozen=True):
     disk: Disk
     shelf: CheckpointIndex
     speed: dict[str, float] = {}
-    """The node's measured speed, as gauges (fog_common.telemetry.speed)."""
+    """The node's measured speed, as gauges (fog_common.telemetry.node_speed)."""
     space: Space | None = None
     guard: Guard | None = None
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
-from fog_agent.worker.opqueue import OpDone, OpFailed, OpQueue
+from fog_agent.worker.op_queue import OpDone, OpFailed, OpQueue
 from fog_common.runtime.effects import Compute
 
 SHORT_S: Final = 0.00075

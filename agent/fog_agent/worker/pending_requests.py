@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from fog_common.runtime.requests import Respond
+from fog_common.runtime.serving_events import Respond
 from fog_learning.serving.inference.messages import InferRefusal, InferReply
 
 NO_TASK: Final = InferRefusal("not_ready", "this node is not serving now; try again later, or ask another one")

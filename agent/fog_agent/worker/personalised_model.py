@@ -7,7 +7,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from fog_agent.shared.frames import WorkerSetup
+from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_common.disclosure import framed, problem_of
 from fog_common.errors import OpError
 from fog_common.runtime.effects import Compute

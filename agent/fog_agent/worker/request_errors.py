@@ -18,7 +18,7 @@ class HttpError(WireError):
     """Only its client reads the text; no log does."""
 
     def __init__(self, reason: str, why: str, status: int = 0, headers: Mapping[str, str] | None = None) -> None:
-        """reason: by which it is counted (fog_common.telemetry.requests). status: 0 = the usual one of the reason."""
+        """reason: by which it is counted (fog_common.telemetry.inference_counters). status: 0 = the usual one of the reason."""
         super().__init__(printable(why, 1000), reason)
         self.status = status or _STATUS[reason]
         self.headers = headers

@@ -8,12 +8,12 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_agent.shared.frames import WorkerSetup
+from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_common.compat.version import VERSION
 from fog_common.errors import ConfigError, FogError, WireError
-from fog_common.identity.roles import Keys
-from fog_common.sealing.grants import WRAPPING, check_grant, digest_of, terms_of
+from fog_common.identity.interfaces import Keys
 from fog_common.sealing.sealer import Sealer, job_key
+from fog_common.sealing.signed_tables import WRAPPING, check_grant, digest_of, terms_of
 from fog_common.sealing.vocabulary import KEY_WRAPPING, opened_inputs, sealed_examples
 from fog_common.wire import topics
 from fog_common.wire.control.messages import DesiredJob

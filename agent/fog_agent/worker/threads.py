@@ -30,9 +30,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_agent.shared import hardware_probes, pipe, withheld_errors
-from fog_agent.shared.frames import Assign, LinkTerms, State, Stop, Throttle, WorkerSetup
+from fog_agent.shared.pipe_frames import Assign, LinkTerms, State, Stop, Throttle, WorkerSetup
 from fog_agent.worker import hosting
-from fog_agent.worker.backends import first_backend, with_providers
+from fog_agent.worker.backend_choice import first_backend, with_providers
 from fog_agent.worker.checkpoint_store import CheckpointStore, CheckpointThread, Saved, SaveRefused, SaveUnfit, save_seconds
 from fog_agent.worker.core import WorkerCore
 from fog_agent.worker.effects import Connect, Note, Prepare, PublishReply, Reslot, Subscribe, TakeLabels, Trace, Unsubscribe, Withhold
@@ -40,8 +40,8 @@ from fog_agent.worker.hosting import Prepared
 from fog_agent.worker.log_lines import LogLines
 from fog_agent.worker.message_cost import message_seconds
 from fog_agent.worker.monitor.feedback import feedback_refusal
+from fog_agent.worker.op_queue import OpDone, OpFailed
 from fog_agent.worker.op_threads import BUS_SHORT_S, Lender, OpLanes, Soon
-from fog_agent.worker.opqueue import OpDone, OpFailed
 from fog_agent.worker.pending_requests import NO_TASK, Tickets
 from fog_agent.worker.personalised_model import keep, write_model
 from fog_agent.worker.request_errors import HttpError
@@ -52,21 +52,21 @@ from fog_common.disclosure import named_problem_of, problem_of
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, OpError, TooLarge
 from fog_common.files.folder import FileFolder
-from fog_common.files.spill import SpillFolder
+from fog_common.files.spill_to_disk import SpillFolder
 from fog_common.identity.config import IdentityConfig
-from fog_common.identity.roles import Keys
-from fog_common.runtime.checkpoints.personalised_models import KEEP
+from fog_common.identity.interfaces import Keys
 from fog_common.runtime.effects import Compute, Persist, Withdraw
 from fog_common.runtime.host.host import Host
-from fog_common.runtime.requests import Offering, Requested, Respond
+from fog_common.runtime.personalised_models import KEEP
+from fog_common.runtime.serving_events import Offering, Requested, Respond
 from fog_common.system import child_process
 from fog_common.system.heap import keep_freed_memory, release_spare, return_freed_memory
 from fog_common.system.logs import log_to_stderr
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire import topics
-from fog_common.wire.control.link import LINK_RECEIVED, LINK_SENT, TransferState
+from fog_common.wire.byte_counters import WRITTEN
+from fog_common.wire.control.link_report import LINK_RECEIVED, LINK_SENT, TransferState
 from fog_common.wire.control.messages import DesiredJob
-from fog_common.wire.planes import WRITTEN
 from fog_common.wire.serving.deployment import Deployment
 from fog_learning.core.backend import Backend
 from fog_learning.core.registry import plan_of

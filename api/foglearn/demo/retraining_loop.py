@@ -20,8 +20,8 @@ from fog_common.config import Document
 from fog_common.errors import JobFailed
 from fog_common.files.store import MemoryFiles, load_file
 from fog_common.wire.api.jobs import JobStatus
-from fog_common.wire.api.loops import UNDER_WAY, Cycle, LoopList
 from fog_common.wire.api.requests import ReadJob, ReadLoops, ReadModel
+from fog_common.wire.api.retraining import UNDER_WAY, Cycle, LoopList
 from fog_common.wire.api.serving import ServerShown
 from fog_common.wire.api.states import ENDED
 from fog_learning.data import Dataset, NoData, load_dataset

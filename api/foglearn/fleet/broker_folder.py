@@ -17,7 +17,7 @@ import yaml
 from fog_common import config
 from fog_common.config.editing import flowing, replaced
 from fog_common.errors import ConfigError
-from fog_common.identity.roles import HolderKind
+from fog_common.identity.interfaces import HolderKind
 from fog_common.ids import COORDINATOR
 from fog_common.system.credentials import write_whole
 from fog_common.system.ports import HOST

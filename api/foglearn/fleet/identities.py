@@ -13,8 +13,8 @@ from fog_common.bus.tls import CLOCK_SET_AT
 from fog_common.errors import ConfigError
 from fog_common.identity.authority import Authority
 from fog_common.identity.config import IdentityConfig
+from fog_common.identity.interfaces import HolderKind
 from fog_common.identity.keys import certificate_text, key_text, new_key, point_of, read_certificate, read_key
-from fog_common.identity.roles import HolderKind
 from fog_common.system.credentials import write_whole
 
 CA_FILE: Final = "ca.crt"

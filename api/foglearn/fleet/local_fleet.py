@@ -1,6 +1,6 @@
 """A whole fleet on this machine: broker, coordinator, agents, each a real process. For `fogctl demo`, benchmarks, chaos and tests.
 
-Every child is tethered to this process (fog_common.system.tether), so that no process is left running even after kill -9.
+Every child is tethered to this process (fog_common.system.die_with_parent), so that no process is left running even after kill -9.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from fog_common.cli.extras import require_extra
 from fog_common.crypto.code_signing import public_line
 from fog_common.errors import ConfigError, JobFailed, TimedOut, Unreachable
 from fog_common.identity.config import IdentityConfig
-from fog_common.identity.roles import HolderKind
+from fog_common.identity.interfaces import HolderKind
 from fog_common.ids import CLOUD_SITE, COORDINATOR, is_id
 from fog_common.system.child_process import environment
+from fog_common.system.die_with_parent import tethered
 from fog_common.system.logs import last_lines
 from fog_common.system.ports import free_port
-from fog_common.system.tether import tethered
 from fog_common.wire.api.requests import ListNodes
 from fog_common.wire.api.states import ONLINE
 from foglearn.client import Client
@@ -235,9 +235,7 @@ class LocalFleet:
 
     def start_spawner(self) -> None:
         """Start the process that has imported torch and forks the workers."""
-        self.spawn(
-            "spawner", [sys.executable, "-m", "fog_agent.daemon.process.spawner", "--socket", str(self._spawner_socket)], stdin=subprocess.PIPE
-        )
+        self.spawn("spawner", [sys.executable, "-m", "fog_agent.worker.spawner", "--socket", str(self._spawner_socket)], stdin=subprocess.PIPE)
 
     def start_agent(self, node: str, **options: Any) -> None:
         """options: keys of this agent's configuration alone."""

@@ -10,7 +10,7 @@ from typing import Final
 from fog_agent.commands import install as agent
 from fog_agent.shared.config import load_config
 from fog_common.errors import ConfigError, Refused
-from fog_common.identity.files import NAMED_KEYS
+from fog_common.identity.pem_files import NAMED_KEYS
 from fog_common.system.credentials import write_whole
 from fog_common.system.systemd_units import ETC, Unit, named_files, present
 from fog_coordinator.shell import install as coordinator

@@ -10,7 +10,7 @@ from typing import Literal
 Ending = Literal["no_link", "unreachable", "refused", "lost", "taken_over"]
 """no_link: nothing answered. unreachable: the broker's machine answered, but no broker listens there, or it is too busy for TLS.
 refused: no CONNACK, or one with an error. lost: broker or network failed, or somebody ended the connection.
-taken_over: a newer connection of the same user has the seat (fog_common.bus.line), which nobody else can claim."""
+taken_over: a newer connection of the same user has the seat (fog_common.bus.shared_state), which nobody else can claim."""
 
 
 @dataclass(slots=True)

@@ -26,10 +26,10 @@ from paho.mqtt.reasoncodes import ReasonCode
 from fog_common.bus.access import MQTT_MAX_PAYLOAD, password, payload_limit
 from fog_common.bus.backoff import Ending
 from fog_common.bus.base import BrokerConfig, Connected, Denied, Received, Will
-from fog_common.bus.client import CONNECT_S, LONGEST_READ, PahoClient, PlainClient, client_class, drained_close, limit_unsent, opened
 from fog_common.bus.keepalive import MAX_IDLE_S, Keepalive, NatTimeout
-from fog_common.bus.line import BusLine, SoleSeat
-from fog_common.bus.sendqueue import Queued
+from fog_common.bus.paho_client import CONNECT_S, LONGEST_READ, PahoClient, PlainClient, client_class, drained_close, limit_unsent, opened
+from fog_common.bus.send_queue import Queued
+from fog_common.bus.shared_state import BusLine, SoleSeat
 from fog_common.bus.subscriptions import Subscriptions
 from fog_common.bus.tcp_info import TcpInfo, tcp_info
 from fog_common.bus.tls import check_plain_text, refusal, says_revoked, speaks_tls, tls_context

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable
 
 from fog_common.bus.base import BusEvent, Connected, Disconnected, LinkStats, OnEvent, Received, Will
-from fog_common.bus.sendqueue import MAX_BYTES, MAX_CONTROL, Queued, SendQueue
+from fog_common.bus.send_queue import MAX_BYTES, MAX_CONTROL, Queued, SendQueue
 from fog_common.errors import TooLarge
 
 

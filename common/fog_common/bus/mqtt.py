@@ -19,10 +19,10 @@ from typing import Final
 from fog_common.bus.access import payload_limit
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig, Disconnected, LinkStats, OnEvent, Will
-from fog_common.bus.client import CONNECT_S
 from fog_common.bus.connection import CLOSE_S, V5, V311, ConnectionEnd, ConnectionOptions, Leave, MqttConnection
-from fog_common.bus.line import BusLine, SoleSeat
-from fog_common.bus.sendqueue import MAX_BYTES, MAX_CONTROL, SendQueue
+from fog_common.bus.paho_client import CONNECT_S
+from fog_common.bus.send_queue import MAX_BYTES, MAX_CONTROL, SendQueue
+from fog_common.bus.shared_state import BusLine, SoleSeat
 
 log = logging.getLogger(__name__)
 

@@ -25,7 +25,7 @@ from typing import Any, Final, NoReturn, TypeVar
 import msgspec
 
 from fog_common.compat.deprecation import warn_operator
-from fog_common.config.mismatch import Path, problems, respelt, sections, shown
+from fog_common.config.validation import Path, problems, respelt, sections, shown
 from fog_common.errors import ConfigError, raise_first
 
 T = TypeVar("T")

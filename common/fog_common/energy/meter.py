@@ -6,11 +6,11 @@ from math import inf
 from pathlib import Path
 from typing import Final
 
-from fog_common.energy.guarded import Guarded
+from fog_common.energy.guarded_reader import Guarded
 from fog_common.energy.model import EnergyConfig, Parts
+from fog_common.energy.radio_tail import Tail
 from fog_common.energy.reader import ON_MAINS, Reader
 from fog_common.energy.sensors import Search
-from fog_common.energy.tail import Tail
 from fog_common.system.guarded_calls import STUCK_S
 from fog_common.telemetry.metrics import UNDIVIDED, USES, joules
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from fog_common.energy.battery import Battery
-from fog_common.energy.guarded import Guarded
+from fog_common.energy.guarded_reader import Guarded
 from fog_common.energy.ina3221 import Ina3221
 from fog_common.energy.model import WITHOUT_SENSOR, EnergyConfig
 from fog_common.energy.nvml import Nvml

@@ -2,7 +2,7 @@
 
 The receiver asks for one piece at a time and appends it to a partial file, whose length is all that a later try needs to go on. The file gets
 its name once all of it matches the digest. A file that is there already is checked in the same way.
-A receiver that cannot open sealed pieces itself spools them, and its owner has each spool opened (`fog_common.files.sealed`).
+A receiver that cannot open sealed pieces itself spools them, and its owner has each spool opened (`fog_common.files.sealed_chunks`).
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ from __future__ import annotations
 from typing import Final
 
 from fog_common.errors import WireError
-from fog_common.files.check import DigestCheck
-from fog_common.files.piece import IncomingPiece, WholePiece, next_serial
-from fog_common.files.sealed import REFUSED_PIECE, SPOOL_BYTES, PieceTerms, spool, spool_name
+from fog_common.files.chunk_transfer import IncomingPiece, WholePiece, next_serial
+from fog_common.files.digest_check import DigestCheck
+from fog_common.files.sealed_chunks import REFUSED_PIECE, SPOOL_BYTES, PieceTerms, spool, spool_name
 from fog_common.files.store import DISK_FULL, FileStore, lack_of_room, partial_name, unwritable
 from fog_common.wire.files import chunks
 from fog_common.wire.files.chunks import LEAST_PIECE_BYTES, MOST_PIECE_BYTES, NoPiece, PieceLack, PieceQuery

@@ -14,8 +14,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from fog_common.compat.backports import Self
 from fog_common.errors import ConfigError
+from fog_common.identity.interfaces import HolderKind
 from fog_common.identity.keys import PrivateKey, new_key, public_key_of, read_certificate, read_key
-from fog_common.identity.roles import HolderKind
 
 VALID_FROM: Final = datetime(2000, 1, 1, tzinfo=timezone.utc)
 """Of every certificate: a board whose clock is behind still accepts it."""
@@ -24,7 +24,7 @@ NO_END: Final = datetime(9999, 12, 31, 23, 59, 59, tzinfo=timezone.utc)
 
 
 class Authority:
-    """See fog_common.identity.roles.Issuer."""
+    """See fog_common.identity.interfaces.Issuer."""
 
     def __init__(self, key: PrivateKey, ca: x509.Certificate) -> None:
         self.key, self.ca = key, ca

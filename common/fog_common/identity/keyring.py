@@ -15,9 +15,9 @@ from fog_common.compat.backports import Self
 from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.errors import ConfigError, WireError
 from fog_common.identity.config import IdentityConfig
-from fog_common.identity.files import certificate_in
+from fog_common.identity.interfaces import Holder, HolderKind
 from fog_common.identity.keys import PrivateKey, new_key, point_of, public_key_of, read_certificate, read_key
-from fog_common.identity.roles import Holder, HolderKind
+from fog_common.identity.pem_files import certificate_in
 
 POINT_BYTES: Final = 33
 _SIGNATURE: Final = ec.ECDSA(hashes.SHA256())
@@ -56,7 +56,7 @@ def signature_of(key: PrivateKey, statement: bytes) -> bytes:
 
 
 class Keyring:
-    """See fog_common.identity.roles.Keys. Wrapping is ECIES: ECDH with a key for this one secret, HKDF, ChaCha20-Poly1305."""
+    """See fog_common.identity.interfaces.Keys. Wrapping is ECIES: ECDH with a key for this one secret, HKDF, ChaCha20-Poly1305."""
 
     primitives = PRIMITIVES
 

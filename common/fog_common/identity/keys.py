@@ -8,7 +8,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from fog_common.errors import ConfigError, WireError
-from fog_common.identity.files import certificate_in
+from fog_common.identity.pem_files import certificate_in
 from fog_common.system.credentials import credential
 
 PrivateKey = ec.EllipticCurvePrivateKey

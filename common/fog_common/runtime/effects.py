@@ -10,7 +10,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from fog_common.errors import WireError
 from fog_common.runtime.checkpoints.record import Record, check_names
 from fog_common.runtime.machine import Blob, Handle, Numbers, Ref, RoundRecord, Tag
-from fog_common.runtime.requests import Respond
+from fog_common.runtime.serving_events import Respond
 from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire.control.personalised_models import OwnLack
 from fog_common.wire.types import FEW, MANY, Label, SlotNumber, Task, Text, Word

@@ -27,7 +27,7 @@ from typing import Annotated, Any, Final, Literal
 from msgspec import Meta, Struct
 
 from fog_common.compat.backports import Self
-from fog_common.runtime.requests import Deployed, Dismissed, Offering, Requested, Respond
+from fog_common.runtime.serving_events import Deployed, Dismissed, Offering, Requested, Respond
 from fog_common.telemetry.metrics import Reason
 from fog_common.wire.control.peers import Peer as Peer  # noqa: PLC0414 - machines import all from here
 from fog_common.wire.control.slots import Slots
@@ -365,7 +365,7 @@ class Machine(Struct, kw_only=True):
         return dict(getattr(getattr(self, "ledger", None), "numbers", {}))
 
     def serving(self) -> ServingState | None:
-        """None unless the task serves; only then it gets the events of fog_common.runtime.requests. Pure."""
+        """None unless the task serves; only then it gets the events of fog_common.runtime.serving_events. Pure."""
         return None
 
     def take_answered(self, most: int) -> Any:

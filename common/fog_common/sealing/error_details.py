@@ -9,8 +9,8 @@ import msgspec
 from msgspec import Meta
 
 from fog_common.errors import WireError
-from fog_common.identity.parcels import packed, unpacked
-from fog_common.identity.roles import Holder, Keys
+from fog_common.identity.envelopes import packed, unpacked
+from fog_common.identity.interfaces import Holder, Keys
 from fog_common.sealing.vocabulary import JobName
 from fog_common.wire.security.signatures import SealedParcel
 

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from fog_common.crypto.cipher import KEY_BYTES, NONCE_BYTES, TAG_BYTES, Primitives
 from fog_common.errors import WireError
-from fog_common.identity.parcels import packed, unpacked
-from fog_common.identity.roles import Holder, Keys
+from fog_common.identity.envelopes import packed, unpacked
+from fog_common.identity.interfaces import Holder, Keys
 from fog_common.wire.data.inputs import ExampleSet, Inputs
 from fog_common.wire.types import CipherName, Words
 

@@ -14,8 +14,8 @@ from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct
 
-from fog_common.wire.control.link import LinkReport
-from fog_common.wire.planes import WRITTEN
+from fog_common.wire.byte_counters import WRITTEN
+from fog_common.wire.control.link_report import LinkReport
 
 Value = float
 Sample = tuple[tuple[str, ...], Value]

@@ -26,9 +26,9 @@ from fog_common.ids import TIERS
 from fog_common.sealing.sealer import OLD_KEY, SEAL_BYTES, UNKNOWN_KEY, Sealer, view_in
 from fog_common.transfer import frames
 from fog_common.transfer.blobs import Blobs, Purpose, Space
+from fog_common.transfer.frame_sizes import LinkRates
 from fog_common.transfer.frames import Ack, Offer, Payload
-from fog_common.transfer.guests import Guests
-from fog_common.transfer.letters import (
+from fog_common.transfer.messages import (
     LEAST_CHUNK,
     STALE_VIEW,
     Acked,
@@ -46,7 +46,7 @@ from fog_common.transfer.letters import (
 from fog_common.transfer.outbox import no_lag
 from fog_common.transfer.receiver import Receiver
 from fog_common.transfer.sender import Sender
-from fog_common.transfer.sizing import LinkRates
+from fog_common.transfer.unknown_senders import Guests
 from fog_common.wire import topics
 from fog_common.wire.topics import Route
 

@@ -25,7 +25,7 @@ from msgspec import Meta, Struct
 
 from fog_common.errors import TooLarge, WireError
 from fog_common.transfer.crc import crc32
-from fog_common.transfer.letters import LEAST_CHUNK, ONE_TIME, REST, TransferLimits
+from fog_common.transfer.messages import LEAST_CHUNK, ONE_TIME, REST, TransferLimits
 from fog_common.wire.types import Digest, Label, Whole, Word
 
 VERSION: Final = 2

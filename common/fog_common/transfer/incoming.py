@@ -8,9 +8,9 @@ from msgspec import Struct
 
 from fog_common.transfer.assembly import Assembly
 from fog_common.transfer.frames import BUSY, CUT, DONE, ELSEWHERE, KNOWN, LOST, REFUSED, UNKNOWN, BlobState, LetterState, Offer
-from fog_common.transfer.leftovers import Leftovers
-from fog_common.transfer.letters import Address, BlobMeta, Content, Letter
-from fog_common.transfer.window import Ranges, beyond_bytes
+from fog_common.transfer.messages import Address, BlobMeta, Content, Letter
+from fog_common.transfer.number_sets import Ranges, beyond_bytes
+from fog_common.transfer.resumable_blobs import Leftovers
 from fog_common.wire.topics import Route
 
 MAX_LETTERS: Final = 1024

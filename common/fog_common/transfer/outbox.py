@@ -11,10 +11,10 @@ from fog_common.buffers import is_large
 from fog_common.errors import FogError, TooLarge
 from fog_common.transfer import frames
 from fog_common.transfer.blobs import Blobs
-from fog_common.transfer.casting import Casting
-from fog_common.transfer.letters import REST, Address, Content, Output, TransferLimits
+from fog_common.transfer.broadcast import Casting
+from fog_common.transfer.frame_sizes import MISFIT, WINDOW_S, frame_bytes, slower
+from fog_common.transfer.messages import REST, Address, Content, Output, TransferLimits
 from fog_common.transfer.outgoing import Flow, Parcel, PeerLine, PeerMemory, Sending, Stream
-from fog_common.transfer.sizing import MISFIT, WINDOW_S, frame_bytes, slower
 
 HEAD_BYTES: Final = 1024
 """Room in an offer's frame for the fields beside body and manifest."""

@@ -8,11 +8,11 @@ from typing import Final, Protocol
 
 from fog_common.buffers import note_read
 from fog_common.transfer.crc import crc32
+from fog_common.transfer.frame_sizes import slower, window_frames
 from fog_common.transfer.frames import CHUNK_HEAD_BYTES, BlobPart, Chunk, encode_chunk
-from fog_common.transfer.letters import Address, Content, TransferLimits
-from fog_common.transfer.sizing import slower, window_frames
-from fog_common.transfer.window import bits
-from fog_common.wire.planes import ByteUse
+from fog_common.transfer.messages import Address, Content, TransferLimits
+from fog_common.transfer.number_sets import bits
+from fog_common.wire.byte_counters import ByteUse
 
 HELD: Final = 256
 """Names of blobs remembered per peer as held there, whole or in part."""

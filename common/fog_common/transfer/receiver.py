@@ -14,10 +14,10 @@ from fog_common.errors import WireError
 from fog_common.transfer import frames
 from fog_common.transfer.assembly import Assembly, StreamedAssembly
 from fog_common.transfer.blobs import Blobs, Purpose, Space
+from fog_common.transfer.frame_sizes import window_frames
 from fog_common.transfer.frames import MAX_STATES, Ack, BlobPart, BlobState, LetterState, Offer, StateProbe, is_hash
 from fog_common.transfer.incoming import MAX_STREAMS, LetterRefusal, Memory, PendingLetter, Source, Underway, offered
-from fog_common.transfer.letters import REST, Address, Arrived, BlobMeta, Content, Letter, Output, PublishFrame, Transfer, TransferLimits
-from fog_common.transfer.sizing import window_frames
+from fog_common.transfer.messages import REST, Address, Arrived, BlobMeta, Content, Letter, Output, PublishFrame, Transfer, TransferLimits
 from fog_common.wire.text import printable
 from fog_common.wire.topics import Route
 

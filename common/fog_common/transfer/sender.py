@@ -7,14 +7,14 @@ from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 
 from fog_common.errors import WireError
-from fog_common.transfer import answers, frames
+from fog_common.transfer import ack_handling, frames
 from fog_common.transfer.blobs import Blobs
-from fog_common.transfer.casting import GATHER, Casting, Pass
+from fog_common.transfer.broadcast import GATHER, Casting, Pass
+from fog_common.transfer.frame_sizes import WINDOW_S, slower, window_frames
 from fog_common.transfer.frames import CHUNK_HEAD_BYTES, MAX_STATES, Ack, BlobPart, Offer, StateProbe
-from fog_common.transfer.letters import Address, Content, PublishFrame, TransferLimits
+from fog_common.transfer.messages import Address, Content, PublishFrame, TransferLimits
 from fog_common.transfer.outbox import Outbox
 from fog_common.transfer.outgoing import Parcel, PeerLine, Sending
-from fog_common.transfer.sizing import WINDOW_S, slower, window_frames
 
 PROBED = 512
 """Largest number of letters in one probe."""
@@ -146,7 +146,7 @@ class Sender:
             for flow in line.flows.values() if ack.reconnected else ():
                 flow.defer_again(now)
             if not greets:
-                answers.apply(self.outbox, now, line, ack)
+                ack_handling.apply(self.outbox, now, line, ack)
             line.memory.has_returned |= ack.reconnected
             if ack.reconnected and self._online:
                 self._ask_at_once(now, line)

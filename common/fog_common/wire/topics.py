@@ -116,7 +116,7 @@ def answer_filter(fleet: str, site: str, user: str, model: str) -> str:
 
 
 def seat(fleet: str, user: str) -> str:
-    """Where the program of this user of which only one may be connected claims its place (fog_common.bus.line)."""
+    """Where the program of this user of which only one may be connected claims its place (fog_common.bus.shared_state)."""
     return D2D.at(fleet=fleet, site=ALL_SITES, node=user, sender=user, kind="seat")
 
 

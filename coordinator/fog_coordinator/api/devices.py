@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, Refused
 from fog_common.ids import COORDINATOR
+from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.api.devices import DeviceList, DeviceShown
 from fog_common.wire.api.requests import AddDevices, RevokeDevices
-from fog_common.wire.api.trust import NodeRecord
 from fog_coordinator.core import Core
 
 MOST_DEVICES: Final = 50_000

@@ -11,13 +11,13 @@ from msgspec import UNSET, UnsetType
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import RoundRecord
-from fog_common.transfer.window import bits
+from fog_common.transfer.number_sets import bits
 from fog_common.wire.api.class_metrics import ClassMetrics, ClassShown
 from fog_common.wire.api.jobs import ByteParts, Figure, JobStatus, JobSummary, RoundShown, SentBytes, TaskShown, WaitShown
 from fog_common.wire.api.plans import StepBytes
 from fog_common.wire.api.states import ENDED, FAILED, PAUSED, PLACED, QUEUED, RUNNING, WAITING
+from fog_common.wire.byte_counters import SAVED, SENT_AS
 from fog_common.wire.control.messages import WorkerState
-from fog_common.wire.planes import SAVED, SENT_AS
 from fog_coordinator.api import plans
 from fog_coordinator.api.contributions import contributions
 from fog_coordinator.api.links import link_bytes, transfers

@@ -8,7 +8,7 @@ from msgspec import UNSET, UnsetType
 
 from fog_common.wire.api.jobs import LinkBytes, TransferShown
 from fog_common.wire.api.states import PLACED
-from fog_common.wire.control.link import DOWNLOADED, LINK_RECEIVED, LINK_SENT
+from fog_common.wire.control.link_report import DOWNLOADED, LINK_RECEIVED, LINK_SENT
 from fog_common.wire.text import printable
 from fog_common.wire.types import LARGEST
 from fog_coordinator.core import Core

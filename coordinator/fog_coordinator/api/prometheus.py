@@ -14,6 +14,7 @@ from typing import Final, get_args
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import RoundRecord
+from fog_common.telemetry.inference_counters import add_requests
 from fog_common.telemetry.metrics import (
     ACK_COUNTERS,
     ACK_LE,
@@ -36,10 +37,9 @@ from fog_common.telemetry.metrics import (
     codec_gauge,
     refused,
 )
-from fog_common.telemetry.requests import add_requests
 from fog_common.wire.api.states import ENDED, JOB_STATES, NODE_STATES
 from fog_common.wire.clocks import AGREE_S
-from fog_common.wire.control.link import DOWNLOADED, LINK_RECEIVED, LINK_SENT
+from fog_common.wire.control.link_report import DOWNLOADED, LINK_RECEIVED, LINK_SENT
 from fog_common.wire.control.messages import TaskState, WorkerState
 from fog_common.wire.serving.monitoring import MonitorState
 from fog_coordinator.api import job_status, plans

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fog_common.config import suggest
 from fog_common.errors import ConfigError, Refused
-from fog_common.wire.api.trust import NodeRevoked, RevocationList
+from fog_common.wire.api.access_control import NodeRevoked, RevocationList
 from fog_coordinator.core import Core
 
 

@@ -9,7 +9,7 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_common.telemetry.requests import ERRORS, REQUESTS
+from fog_common.telemetry.inference_counters import ERRORS, REQUESTS
 from fog_common.wire.api.serving import CutShown, ServerShown, ServerState, ServingShown
 from fog_common.wire.api.states import ENDED, PAUSED, PLACED, WAITING
 from fog_common.wire.serving.deployment import ServingState

@@ -7,11 +7,11 @@ from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from fog_common.errors import FogError, WireError
-from fog_common.files.check import DigestCheck
-from fog_common.files.sealed import PieceOpener, PieceSeal, PieceTerms
-from fog_common.files.sending import PieceSender
+from fog_common.files.digest_check import DigestCheck
+from fog_common.files.sealed_chunks import PieceOpener, PieceSeal, PieceTerms
+from fog_common.files.sender import PieceSender
 from fog_common.files.store import FileStore, digest_in
-from fog_common.identity.roles import Holder
+from fog_common.identity.interfaces import Holder
 from fog_common.wire.api.files import UploadState
 from fog_common.wire.files.chunks import PieceLack
 from fog_common.wire.serving.deployment import StoredFile

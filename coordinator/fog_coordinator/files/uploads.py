@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from fog_common.errors import ConfigError, Refused
 from fog_common.files.fetch import FileFetch
-from fog_common.files.sealed import PieceTerms
+from fog_common.files.sealed_chunks import PieceTerms
 from fog_common.files.store import FileStore
 from fog_common.wire.api.files import MOST_FILE_BYTES, UploadState
 from fog_common.wire.serving.deployment import StoredFile

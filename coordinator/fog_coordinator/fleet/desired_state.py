@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from fog_common.ids import CLOUD_SITE
-from fog_common.sealing.grants import digest_of, terms_of
+from fog_common.sealing.signed_tables import digest_of, terms_of
 from fog_common.wire.api.states import ENDED, PAUSED, PLACED
 from fog_common.wire.control.fragments import smallest
 from fog_common.wire.control.messages import Desired, DesiredJob, Placement, WorkerState

@@ -12,8 +12,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.api.states import ENDED, FINISHED, PAUSED, PLACED
-from fog_common.wire.api.trust import NodeRecord
 from fog_common.wire.text import listed
 from fog_coordinator.fleet.desired_state import Desk
 from fog_coordinator.registry.registry import ModelRegistry

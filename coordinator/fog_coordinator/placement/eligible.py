@@ -15,8 +15,8 @@ from blake3 import blake3
 from msgspec import Struct
 
 from fog_common.errors import ConfigError
+from fog_common.wire.api.access_control import Right
 from fog_common.wire.api.states import OFFLINE, ONLINE, PLACED
-from fog_common.wire.api.trust import Right
 from fog_common.wire.control.messages import Profile, TaskState, WorkerState
 from fog_common.wire.versions import cannot_seal, cannot_serve_strings
 from fog_coordinator.placement.disk import free_disk_bytes, root_bytes

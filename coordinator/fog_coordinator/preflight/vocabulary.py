@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fog_common.errors import ConfigError, WireError
-from fog_common.identity.roles import Keys
+from fog_common.identity.interfaces import Keys
 from fog_common.sealing.vocabulary import Vocabulary, check_words, opened_words, words_of
 from fog_common.wire.data.inputs import ExampleSet, Inputs
 from fog_coordinator.preflight.consistency import own_examples, raw_inputs

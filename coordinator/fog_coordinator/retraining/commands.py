@@ -9,8 +9,8 @@ from msgspec import UNSET
 
 from fog_common import config
 from fog_common.errors import ConfigError, Refused
-from fog_common.wire.api.loops import LoopFile, LoopList, LoopStatus
 from fog_common.wire.api.requests import StartLoop
+from fog_common.wire.api.retraining import LoopFile, LoopList, LoopStatus
 from fog_coordinator.api.job_commands import MAX_SPEC_BYTES
 from fog_coordinator.api.models import check_owner
 from fog_coordinator.core import Core

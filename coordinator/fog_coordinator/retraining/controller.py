@@ -11,9 +11,9 @@ import msgspec
 from msgspec.structs import replace
 
 from fog_common.errors import FogError, JobFailed
-from fog_common.wire.api.loops import Cycle, CyclePhase, LoopFile
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.requests import StartRollout, SubmitJob
+from fog_common.wire.api.retraining import Cycle, CyclePhase, LoopFile
 from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, FINISHED, RUNNING
 from fog_common.wire.serving.deployment import Precision
 from fog_coordinator.api import job_commands, job_status

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from fog_common import config
 from fog_common.errors import ConfigError, FogError, Refused
 from fog_common.ids import checked_id
+from fog_common.wire.api.access_control import MOST_LABELS, RIGHTS, AuditLog, NodeRecord, NodeRevoked, NodeSet
 from fog_common.wire.api.fleet import Drained, NodeList, NodeRemoved, Pong, TreeEntry, TreeReply
 from fog_common.wire.api.jobs import JobList, JobNow, JobRemoved, JobResult, Submitted
 from fog_common.wire.api.requests import (
@@ -63,7 +64,6 @@ from fog_common.wire.api.requests import (
     TagModel,
 )
 from fog_common.wire.api.states import CANCELLED, ENDED, FINISHED, OFFLINE
-from fog_common.wire.api.trust import MOST_LABELS, RIGHTS, AuditLog, NodeRecord, NodeRevoked, NodeSet
 from fog_common.wire.control.messages import Reply, Request
 from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.api import devices, job_commands, job_status, models, plans, revocations, topology

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from fog_common.wire.api.trust import AuditEntry
+from fog_common.wire.api.access_control import AuditEntry
 from fog_common.wire.text import printable
 from fog_coordinator.state.effects import Row
 

@@ -8,13 +8,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, Refused, WireError
-from fog_common.identity.invitation import SECRET_BYTES, OneTimeKey
-from fog_common.identity.roles import Holder, Issuer, Keys
+from fog_common.identity.enrolment_token import SECRET_BYTES, OneTimeKey
+from fog_common.identity.interfaces import Holder, Issuer, Keys
 from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.wire import topics
+from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.api.enrolment import TicketList, TicketShown
 from fog_common.wire.api.requests import EnrolNodes
-from fog_common.wire.api.trust import NodeRecord
 from fog_common.wire.clocks import utc
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRefusal, EnrolRequest, Renewal
 from fog_coordinator.fleet.fleet_state import FleetState

@@ -13,7 +13,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import WireError
-from fog_common.identity.roles import Keys
+from fog_common.identity.interfaces import Keys
 from fog_common.sealing.error_details import REFERENCE, opened_details
 from fog_common.wire.control.messages import Reply, WorkerState
 from fog_common.wire.text import printable

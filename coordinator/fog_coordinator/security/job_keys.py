@@ -14,10 +14,10 @@ from msgspec.structs import replace
 
 from fog_common.crypto.cipher import cipher_for
 from fog_common.errors import WireError
-from fog_common.identity.roles import Holder, Keys
+from fog_common.identity.interfaces import Holder, Keys
 from fog_common.ids import COORDINATOR
-from fog_common.sealing.grants import USER_WRAPPING, WRAPPING, statement
 from fog_common.sealing.sealer import FrameKey, Sealer, job_key, user_key
+from fog_common.sealing.signed_tables import USER_WRAPPING, WRAPPING, statement
 from fog_common.sealing.vocabulary import KEY_WRAPPING, opened_inputs, sealed_inputs, vocabulary_key, with_words, words_of
 from fog_common.wire import topics
 from fog_common.wire.api.inference import IngressKey

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from fog_common.wire.api.trust import ROLES, OperatorRole
+from fog_common.wire.api.access_control import ROLES, OperatorRole
 
 
 class Operators:

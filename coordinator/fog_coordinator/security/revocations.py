@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_common.identity.roles import Holder
+from fog_common.identity.interfaces import Holder
 from fog_coordinator.security.broker_users import BrokerUsers
 from fog_coordinator.state.effects import EffectQueue, Row
 

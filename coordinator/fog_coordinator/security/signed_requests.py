@@ -9,8 +9,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from fog_common.errors import Refused, WireError
-from fog_common.identity.calls import StampedReply, is_signed_by, sealed_reply
-from fog_common.identity.roles import Holder
+from fog_common.identity.interfaces import Holder
+from fog_common.identity.signed_requests import StampedReply, is_signed_by, sealed_reply
 from fog_common.wire.api.jobs import JobResult
 from fog_common.wire.api.models import ModelDetails
 from fog_common.wire.api.requests import QUESTIONS, OpenFile

@@ -7,7 +7,7 @@ from itertools import islice
 from typing import Final
 
 from fog_common.errors import ConfigError, Refused
-from fog_common.identity.roles import Holder
+from fog_common.identity.interfaces import Holder
 from fog_common.wire.api.inference import InferenceRoute, InferenceTarget
 from fog_common.wire.api.models import split_reference
 from fog_common.wire.api.requests import OpenInference

@@ -12,7 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from fog_common.errors import FogError
-from fog_common.telemetry.requests import REQUESTS
+from fog_common.telemetry.inference_counters import REQUESTS
 from fog_common.wire.api.states import RUNNING
 from fog_common.wire.text import listed
 from fog_coordinator.fleet.fleet_state import FleetState

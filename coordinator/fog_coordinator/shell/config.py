@@ -21,11 +21,11 @@ from fog_common.config import read
 from fog_common.config.empty_keys import openings
 from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
-from fog_common.identity.files import located
+from fog_common.identity.pem_files import located
 from fog_common.ids import Id
 from fog_common.system.credentials import beside
 from fog_common.urls import without_password
-from fog_common.wire.api.trust import NodeRecord, OperatorRole
+from fog_common.wire.api.access_control import NodeRecord, OperatorRole
 from fog_coordinator.state.timeouts import Rules
 
 Seconds = Annotated[float, Meta(gt=0, le=86_400)]

@@ -7,7 +7,7 @@ from typing import Final
 
 from fog_common.bus.tls import check_plain_text
 from fog_common.errors import ConfigError
-from fog_common.identity.files import NAMED_KEYS
+from fog_common.identity.pem_files import NAMED_KEYS
 from fog_common.system.systemd_units import ETC, Unit, present
 from fog_coordinator.shell.config import load_config
 

@@ -15,7 +15,7 @@ from sqlalchemy.exc import OperationalError, SQLAlchemyError
 
 from fog_common.compat.formats import FORMAT, check_format
 from fog_common.errors import ConfigError, FogError
-from fog_common.system.disk import is_full
+from fog_common.system.disk_full import is_full
 from fog_common.system.redaction import redacted
 from fog_common.urls import without_password
 from fog_coordinator.registry.records import VERSION_COPIES, VERSION_ROWS

@@ -12,8 +12,8 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.telemetry.exposition import CONTENT_TYPE, Exposition
+from fog_common.telemetry.http_server import Page, Pages
 from fog_common.telemetry.metrics import Samples
-from fog_common.telemetry.pages import Page, Pages
 
 log = logging.getLogger(__name__)
 

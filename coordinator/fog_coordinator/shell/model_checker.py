@@ -18,7 +18,7 @@ from blake3 import blake3
 from fog_common.errors import ConfigError, Refused, TooLarge
 from fog_common.files.folder import FileFolder
 from fog_common.system.child_process import environment
-from fog_common.system.tether import tethered
+from fog_common.system.die_with_parent import tethered
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import files_of
 from fog_common.wire.serving.deployment import Export

@@ -18,7 +18,7 @@ from fog_common.bus.address import endpoint
 from fog_common.bus.tls import is_loopback
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
-from fog_common.identity.files import certificate_in
+from fog_common.identity.pem_files import certificate_in
 from fog_common.system.credentials import credential
 from fog_common.urls import without_password
 from fog_coordinator.shell.config import StoreConfig

@@ -14,7 +14,7 @@ import msgspec
 
 from fog_common.bus.base import Bus, BusEvent, Connected, Denied, Disconnected, Received
 from fog_common.errors import FogError, WireError
-from fog_common.files.spill import SpillFolder
+from fog_common.files.spill_to_disk import SpillFolder
 from fog_common.files.store import stored_file
 from fog_common.system.inbox import Inbox, StopAsked
 from fog_common.system.systemd_notify import Pulse, notify

@@ -15,8 +15,8 @@ from msgspec import Meta, Struct
 
 from fog_common.ids import Id
 from fog_common.telemetry.metrics import PLANES
+from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.messages import WorkerState
-from fog_common.wire.planes import Planes
 from fog_common.wire.types import MANY, AllSums, Finite, NamedSums, Word
 from fog_coordinator.state.effects import Row
 

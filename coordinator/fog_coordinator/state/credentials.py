@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from fog_common.errors import WireError
-from fog_common.identity.roles import Holder, HolderKind, Issuer, Keys
+from fog_common.identity.interfaces import Holder, HolderKind, Issuer, Keys
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from fog_common.compat.formats import check_format
 from fog_common.ids import Id
-from fog_common.wire.api.loops import UNDER_WAY, Cycle, LoopFile
+from fog_common.wire.api.retraining import UNDER_WAY, Cycle, LoopFile
 from fog_common.wire.files.projects import job_projects
 from fog_common.wire.types import Finite, Whole, Word
 from fog_coordinator.state.effects import EffectQueue, Row, Tables

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_common.wire.control.link import SLOW_HEARTBEAT_S
+from fog_common.wire.control.link_report import SLOW_HEARTBEAT_S
 
 READY: Final = "ready"
 REFUSED: Final = "refused"

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 
 from fog_common.telemetry.metrics import PREPARE, SOURCES, TRAINING, UNDIVIDED, USES, joules
 from fog_common.wire.api.states import PREPARING, RUNNING
+from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.messages import Heartbeat, WorkerState
-from fog_common.wire.planes import Planes
 from fog_common.wire.types import LARGEST
 from fog_coordinator.state.jobs.job import Job, Reading
 

@@ -9,8 +9,8 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.wire.api.states import FAILED, FINISHED
-from fog_common.wire.control.failed_rounds import OpFault
 from fog_common.wire.control.messages import WorkerState
+from fog_common.wire.control.op_failures import OpFault
 from fog_common.wire.text import listed
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.state.jobs.job import WorkerEnds

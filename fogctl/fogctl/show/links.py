@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from fog_common.wire.api.jobs import JobStatus, LinkBytes, TransferShown
-from fog_common.wire.control.link import LinkReport, TransferState
+from fog_common.wire.control.link_report import LinkReport, TransferState
 from fog_common.wire.text import printable
 from fogctl.show.output import duration, size
 

@@ -198,7 +198,7 @@ def _confinement(folder: Path) -> list[str]:
 def _operator(text: str) -> Member:
     from fog_common.errors import ConfigError
     from fog_common.ids import checked_id
-    from fog_common.wire.api.trust import ROLES
+    from fog_common.wire.api.access_control import ROLES
     from foglearn.fleet.broker_folder import Member
 
     name, _, role = text.partition(":")

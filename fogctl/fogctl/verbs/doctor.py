@@ -146,7 +146,7 @@ def _cluster(settings: Settings, timeout_s: float) -> Iterator[Check]:
 
 def _protection(settings: Settings) -> Iterator[Check]:
     """Checks of the operator's certificates, and of `insecure`."""
-    from fog_common.identity.findings import checked_certificates
+    from fog_common.identity.certificate_check import checked_certificates
 
     try:
         if line := checked_certificates(settings.user, settings.broker, settings.identity):

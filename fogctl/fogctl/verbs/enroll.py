@@ -18,7 +18,7 @@ from fogctl.session import Session, command
 from fogctl.show.output import duration
 
 if TYPE_CHECKING:
-    from fog_common.identity.invitation import Invitation
+    from fog_common.identity.enrolment_token import Invitation
     from foglearn.client import Client
 
 UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
@@ -82,7 +82,7 @@ def enroll(
 
 def invite(client: Client, question: EnrolNodes, host: str = "") -> tuple[TicketList, list[Invitation]]:
     """The tickets, once they work, and their lines. host: '' = that of the client's broker. ConfigError, Refused, TimedOut."""
-    from fog_common.identity.invitation import Invitation
+    from fog_common.identity.enrolment_token import Invitation
     from fog_common.identity.keyring import Keyring
 
     settings, deadline = client.settings, time.monotonic() + client.timeout_s

@@ -9,8 +9,8 @@ from typing import Annotated, Final
 import typer
 
 from fog_common.cli.extras import require_extra
-from fog_common.wire.api.loops import LoopStatus
 from fog_common.wire.api.requests import ReadLoops, StopLoop
+from fog_common.wire.api.retraining import LoopStatus
 from fogctl.session import Session, command
 from fogctl.show.output import listing, moment, write_note
 from fogctl.stopping import stoppable

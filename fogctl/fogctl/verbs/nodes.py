@@ -13,10 +13,10 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.ids import checked_id
+from fog_common.wire.api.access_control import RIGHTS, Right
 from fog_common.wire.api.fleet import NodeDetails
 from fog_common.wire.api.requests import DrainNode, ListNodes, ReadNode, RemoveNode, RevokeNode, SetNode
-from fog_common.wire.api.trust import RIGHTS, Right
-from fog_common.wire.control.link import LinkKind
+from fog_common.wire.control.link_report import LinkKind
 from fog_common.wire.text import printable
 from fogctl.completion import node_names
 from fogctl.session import Session, command

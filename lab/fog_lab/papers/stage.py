@@ -17,9 +17,9 @@ from fog_common.errors import ConfigError, JobFailed, TimedOut
 from fog_common.ids import COORDINATOR
 from fog_common.runtime.checkpoints.record import Record
 from fog_common.runtime.machine import Peer, RoundRecord
+from fog_common.wire.byte_counters import SENT_AS, ByteUse
 from fog_common.wire.control.messages import DesiredJob, Placement, Profile, TaskState
 from fog_common.wire.facts import NodeLink
-from fog_common.wire.planes import SENT_AS, ByteUse
 from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import own_terms, resolve_method, rounds_of
 from fog_learning.models.groups import group_of

@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from fog_common.bus.base import BrokerConfig, LinkStats
 from fog_common.bus.keepalive import MAX_STUCK_S, MIN_STUCK_S, STALLED_READ_S, STUCK_ROUND_TRIPS
-from fog_common.bus.meter import RateEstimate
+from fog_common.bus.link_meter import RateEstimate
 from fog_sim.faults import KEEPALIVE_S
 from fog_sim.kernel import Action, Kernel, Timer
 from fog_sim.links import LinkModel

@@ -9,7 +9,7 @@ import yaml
 from msgspec.structs import replace
 
 from fog_common.bus.base import BrokerConfig
-from fog_common.identity.roles import HolderKind
+from fog_common.identity.interfaces import HolderKind
 from fog_common.ids import COORDINATOR
 from fog_common.system.ports import HOST, free_port
 from foglearn.fleet import broker_folder

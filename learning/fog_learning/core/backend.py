@@ -15,7 +15,7 @@ from importlib import import_module
 from typing import Any, Final, Protocol
 
 from fog_common.errors import ConfigError
-from fog_common.telemetry.speed import Speed
+from fog_common.telemetry.node_speed import Speed
 from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
 from fog_common.wire.data.inputs import ExampleSet, Inputs
 from fog_learning.job.sections import JobFile

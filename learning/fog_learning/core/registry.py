@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from fog_common import config
 from fog_common.errors import ConfigError
-from fog_common.runtime.checkpoints.personalised_models import OwnTerms
+from fog_common.runtime.personalised_models import OwnTerms
 from fog_common.telemetry.metrics import METRICS
 from fog_common.wire.api.json_form import TAKEN
 from fog_learning.core.job_checks.adaptive import check_adaptive

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final, Literal
 from msgspec import Meta, Struct, field
 from msgspec.structs import force_setattr
 
-from fog_common.config.mismatch import problems
+from fog_common.config.validation import problems
 from fog_common.wire.api import models
 from fog_common.wire.files.projects import ShippedProject
 from fog_common.wire.serving.deployment import StoredFile

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from fog_common.identity.roles import Keys
+from fog_common.identity.interfaces import Keys
 
 
 class NodeSecrets(Struct, frozen=True):

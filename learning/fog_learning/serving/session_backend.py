@@ -8,7 +8,7 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from fog_common.errors import OpError, WireError
-from fog_common.telemetry.speed import Speed
+from fog_common.telemetry.node_speed import Speed
 from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
 from fog_common.wire.data.inputs import ExampleSet, Inputs
 from fog_common.wire.serving.deployment import Export, Signature, StoredFile

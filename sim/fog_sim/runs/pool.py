@@ -13,7 +13,7 @@ from multiprocessing.process import BaseProcess
 from typing import Any, Final, Protocol
 
 from fog_common.errors import FogError, JobFailed
-from fog_common.system.tether import die_with_parent
+from fog_common.system.die_with_parent import die_with_parent
 from fog_sim.runs.call import RunResult, perform
 
 REPORT_S: Final = 0.5

@@ -13,10 +13,10 @@ import pytest
 from msgspec.structs import replace
 
 from fog_agent.shared.config import load_config
-from fog_agent.shared.frames import WorkerSetup
 from fog_agent.shared.module_trust import ModuleTrust
+from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.shared.policy import Policy
-from fog_agent.worker.backends import first_backend
+from fog_agent.worker.backend_choice import first_backend
 from fog_common.bus.base import BrokerConfig
 from fog_common.crypto import code_signing
 from fog_common.errors import ConfigError, Refused

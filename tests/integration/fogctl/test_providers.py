@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from fog_agent.worker.backends import with_providers
+from fog_agent.worker.backend_choice import with_providers
 from fog_common.wire.api.requests import ReadNode
 from fog_common.wire.serving.deployment import ProviderState
 from fogctl.show.servers import server_lines

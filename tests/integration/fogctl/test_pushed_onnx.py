@@ -18,7 +18,7 @@ from PIL import Image
 from fog_agent.worker.http.request import parse_request
 from fog_agent.worker.http.response import encode_answer, model_metadata, needed_outputs
 from fog_common.errors import ConfigError
-from fog_common.runtime.requests import Offering
+from fog_common.runtime.serving_events import Offering
 from fog_common.wire.serving.deployment import Release
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.checks import request_problem

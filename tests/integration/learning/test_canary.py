@@ -16,7 +16,7 @@ import torch
 
 import fog_learning
 import foglearn
-from fog_agent.shared.frames import State, WorkerSetup
+from fog_agent.shared.pipe_frames import State, WorkerSetup
 from fog_agent.worker import hosting
 from fog_agent.worker.core import WorkerCore
 from fog_agent.worker.effects import Withhold

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from fog_agent.daemon.assignments import AGAIN_S
 from fog_agent.shared.policy import Policy
 from fog_common.files.store import stored_file
-from fog_common.wire.api.trust import NodeRecord
+from fog_common.wire.api.access_control import NodeRecord
 from fog_coordinator.core import Core
 from fog_learning.serving.inference.messages import InferRefusal
 from fog_sim import coordinator

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_agent.daemon import job_cleanup
-from fog_common.wire.api.trust import NodeRecord
+from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.control.retained_jobs import JobEnd
 from fog_coordinator.core import Core
 from fog_coordinator.security.operators import Operators

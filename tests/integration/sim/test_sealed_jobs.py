@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import Refused, WireError
-from fog_common.sealing.grants import WRAPPING
 from fog_common.sealing.sealer import HEAD, FrameKey
+from fog_common.sealing.signed_tables import WRAPPING
 from fog_common.wire import topics
 from fog_coordinator.security.signed_requests import Callers
 from fog_coordinator.state.credentials import Credentials

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from fog_common.errors import FogError, TimedOut
-from fog_common.files.sealed import spool_name
+from fog_common.files.sealed_chunks import spool_name
 from fog_common.files.store import load_file, partial_name, stored_file
 from fog_common.wire import topics
 from fog_common.wire.files import chunks

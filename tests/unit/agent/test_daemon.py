@@ -9,11 +9,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from fog_agent.daemon.exchange import AgentExchange
+from fog_agent.daemon.messaging import AgentExchange
 from fog_agent.daemon.node.gauges import Gauges
-from fog_agent.daemon.node.state import StateDir
-from fog_agent.daemon.process.workers import Workers
+from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.daemon.service import Daemon, Item
+from fog_agent.daemon.worker_processes import Workers
 from fog_agent.shared.config import AgentConfig
 from fog_common.bus.base import BusEvent, Received
 from fog_common.bus.memory import MemoryBroker, MemoryBus
@@ -57,7 +57,7 @@ def test_a_fault_in_measuring_ends_nothing(tmp_path: Path, caplog: pytest.LogCap
 
 
 def test_the_coordinator_hears_of_a_full_disk_and_of_the_wall_clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("fog_agent.daemon.node.state.is_full", lambda _: True)
+    monkeypatch.setattr("fog_agent.daemon.node.state_folder.is_full", lambda _: True)
     monkeypatch.setattr("fog_agent.daemon.service.time", Mock(time=lambda: 1234.5, localtime=time.localtime))
     daemon, said = daemon_of(tmp_path, Inbox[Item]()), []
     monkeypatch.setattr(daemon._bus, "publish", lambda topic, payload, *_: said.append(decode(payload)))

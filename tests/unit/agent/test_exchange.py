@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fog_agent.daemon.effects import ProbeLink, ShowPresence, Speak
-from fog_agent.daemon.exchange import AgentExchange
+from fog_agent.daemon.messaging import AgentExchange
 from fog_common.bus.base import Connected, Disconnected, Received
 from fog_common.errors import WireError
 from fog_common.wire import topics

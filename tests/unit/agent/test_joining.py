@@ -22,9 +22,9 @@ from fog_agent.shared.config import AgentConfig
 from fog_common.bus.base import BrokerConfig
 from fog_common.errors import Refused, WireError
 from fog_common.identity.authority import Authority
-from fog_common.identity.files import certificate_in
 from fog_common.identity.keyring import Keyring
 from fog_common.identity.keys import new_key, point_of
+from fog_common.identity.pem_files import certificate_in
 from fog_common.system.ports import free_port
 from fog_common.wire.control.messages import encode
 from foglearn.fleet.identities import Identities

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from fog_agent.daemon.effects import SendLog, Speak
-from fog_agent.daemon.node import logfile
-from fog_agent.daemon.node.logfile import LogFile
-from fog_agent.daemon.process.workers import Ended, WorkerEvent, Workers
+from fog_agent.daemon.node import worker_logs
+from fog_agent.daemon.node.worker_logs import LogFile
+from fog_agent.daemon.worker_processes import Ended, WorkerEvent, Workers
 from fog_agent.shared.config import AgentConfig
 from fog_agent.shared.policy import Policy
 from fog_agent.worker.log_lines import LogLines
@@ -36,7 +36,7 @@ def read(log: LogFile, after: LogCursor | None = None, lines: int = 100) -> tupl
 
 @pytest.mark.parametrize("burst", [1, 3, 7])
 def test_a_reader_gets_every_line_once_across_rotations(log: LogFile, monkeypatch: pytest.MonkeyPatch, burst: int):
-    monkeypatch.setattr(logfile, "LOG_BYTES", 250)
+    monkeypatch.setattr(worker_logs, "LOG_BYTES", 250)
     seen, piece = read(log)
     for first in range(0, 42, burst):
         for number in range(first, first + burst):
@@ -63,7 +63,7 @@ def test_a_piece_is_bounded_and_has_whole_lines(log: LogFile):
 
 
 def test_all_output_of_a_running_worker_is_stamped_and_rotated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(logfile, "LOG_BYTES", 10_000)
+    monkeypatch.setattr(worker_logs, "LOG_BYTES", 10_000)
     events: queue.SimpleQueue[WorkerEvent] = queue.SimpleQueue()
     program = r"print('x' * 100_000); print('\x1b[2Jlast', end=''); raise SystemExit(3)"
     Workers(AgentConfig("pi-1", worker_command=(sys.executable, "-c", program)), tmp_path, {}, events.put).start("digits", 1)

@@ -11,9 +11,9 @@ from fog_agent.daemon.effects import AssignWorker, Effect, StartWorker, StopWork
 from fog_agent.daemon.supervisor import DAY_S, AgentLimits, Supervisor
 from fog_agent.shared.policy import DayLimits, Policy
 from fog_common.runtime.machine import Peer
+from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_common.wire.data.consent import Circle, RowPolicy
-from fog_common.wire.planes import Planes
 from support.agent_core import ready
 
 LEARNING = "averaging"

@@ -10,8 +10,8 @@ from typing import NoReturn
 
 import pytest
 
-from fog_agent.daemon.process.workers import Ended, WorkerEvent, Workers
 from fog_agent.daemon.supervisor import CANNOT_START
+from fog_agent.daemon.worker_processes import Ended, WorkerEvent, Workers
 from fog_agent.shared.config import AgentConfig
 
 

@@ -11,15 +11,15 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.shared.frames import WorkerSetup
 from fog_agent.shared.module_trust import ModuleTrust
+from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.shared.policy import Policy, with_needed_files
-from fog_agent.worker.backends import first_backend
+from fog_agent.worker.backend_choice import first_backend
 from fog_common.bus.base import BrokerConfig
 from fog_common.crypto import code_signing
 from fog_common.errors import ConfigError, Refused
 from fog_common.files.folder import FileFolder
-from fog_common.files.project import pack, unpack
+from fog_common.files.project_archive import pack, unpack
 from fog_common.files.store import stored_file
 from fog_common.runtime.machine import Peer
 from fog_common.wire.control.messages import DesiredJob, Placement
@@ -50,7 +50,7 @@ def options(state: Path, job: DesiredJob, trust: ModuleTrust = TRUST, allow_mode
 @pytest.fixture(autouse=True)
 def _stored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gc.freeze", lambda: None)
-    monkeypatch.setattr("fog_agent.worker.backends.open_backend", lambda *_, **given: given)
+    monkeypatch.setattr("fog_agent.worker.backend_choice.open_backend", lambda *_, **given: given)
     (tmp_path / "files").mkdir()
     FileFolder.under(tmp_path).path(UNSIGNED.file.digest).write_bytes(ARCHIVE)
 
@@ -161,7 +161,7 @@ def deflated() -> bytes:
 
 @pytest.mark.parametrize("case", ["../out.py", "a/../../out.py", "absolute", "compressed", "no zip", "too large"])
 def test_a_malformed_archive_writes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str):
-    monkeypatch.setattr("fog_common.files.project.MAX_PROJECT_BYTES", 2000)
+    monkeypatch.setattr("fog_common.files.project_archive.MAX_PROJECT_BYTES", 2000)
     odd = {"absolute": pack({str(tmp_path / "out.py"): b""}), "compressed": deflated(), "no zip": b"text", "too large": pack({"a": bytes(2001)})}
     (tmp_path / "archive").write_bytes(content := odd.get(case) or pack({case: b""}))
     with pytest.raises(Refused, match="cannot be unpacked"):

@@ -11,13 +11,13 @@ import pytest
 
 from fog_agent.daemon.certificate import renewer
 from fog_agent.daemon.certificate.renewer import renewable, renewed
-from fog_agent.daemon.node.state import StateDir
-from fog_agent.daemon.process.workers import Workers
+from fog_agent.daemon.node.state_folder import StateDir
+from fog_agent.daemon.worker_processes import Workers
 from fog_agent.shared.config import AgentConfig
 from fog_common.errors import Refused
-from fog_common.identity.files import certificate_in
 from fog_common.identity.keyring import Keyring
 from fog_common.identity.keys import certificate_text
+from fog_common.identity.pem_files import certificate_in
 from fog_common.system.credentials import write_whole
 from foglearn.fleet.identities import Identities
 from support.identities import FAR

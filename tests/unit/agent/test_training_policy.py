@@ -4,7 +4,7 @@ import pytest
 
 from fog_agent.shared.training_policy import Governor, TrainingPolicy
 from fog_common import config
-from fog_common.telemetry.requests import observe
+from fog_common.telemetry.inference_counters import observe
 from fog_common.wire.control.messages import WorkerState
 
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from fog_agent.daemon.effects import SendLog, Speak
-from fog_agent.daemon.node.logfile import LogFile
-from fog_agent.daemon.process.workers import Ended, WorkerEvent, Workers
+from fog_agent.daemon.node.worker_logs import LogFile
+from fog_agent.daemon.worker_processes import Ended, WorkerEvent, Workers
 from fog_agent.shared import withheld_errors
 from fog_agent.shared.config import AgentConfig
 from fog_agent.shared.policy import Policy

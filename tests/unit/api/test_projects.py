@@ -9,7 +9,7 @@ import pytest
 
 from fog_common.crypto import code_signing
 from fog_common.errors import ConfigError
-from fog_common.files.project import pack
+from fog_common.files.project_archive import pack
 from fog_common.files.store import stored_file
 from fog_common.wire.files.projects import MAX_PROJECT_BYTES
 from foglearn.projects import project_files

@@ -10,7 +10,7 @@ from safetensors import safe_open
 
 from fog_common.bus.base import Connected, OnEvent, Received
 from fog_common.errors import ConfigError, TimedOut
-from fog_common.files.sending import PieceSender
+from fog_common.files.sender import PieceSender
 from fog_common.files.store import MemoryFiles
 from fog_common.wire import tensors, topics
 from fog_common.wire.api.jobs import JobResult, ModelCard

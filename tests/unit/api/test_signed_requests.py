@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from fog_common.bus.base import BrokerConfig, Connected, OnEvent, Received
 from fog_common.errors import FogError, Refused, WireError
-from fog_common.files.sealed import PieceSeal
+from fog_common.files.sealed_chunks import PieceSeal
 from fog_common.files.store import stored_file
-from fog_common.identity.calls import StampedReply, sealed_reply
 from fog_common.identity.keyring import Keyring
+from fog_common.identity.signed_requests import StampedReply, sealed_reply
 from fog_common.wire import topics
 from fog_common.wire.api.requests import DrainNode, ListNodes, OpenFile, Ping, PutFile
 from fog_common.wire.control import messages

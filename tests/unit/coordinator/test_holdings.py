@@ -13,7 +13,7 @@ import pytest
 from fog_common.bus.base import Received
 from fog_common.errors import WireError
 from fog_common.files.fetch import FileFetch
-from fog_common.files.sending import IDLE_S, ROOM_BYTES, SHARE_BYTES
+from fog_common.files.sender import IDLE_S, ROOM_BYTES, SHARE_BYTES
 from fog_common.files.store import SPARE_BYTES, MemoryFiles, partial_name, stored_file
 from fog_common.transfer import frames
 from fog_common.wire import topics

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.requests import Ping
+from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.messages import Announce, Heartbeat, Profile, ReplicaState, TaskState, WorkerState
 from fog_common.wire.control.preflight_findings import ClassSet
-from fog_common.wire.planes import Planes
 from fog_common.wire.types import LARGEST
 from fog_coordinator.core import Core
 from fog_coordinator.restart import adoption

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from fog_common.files import fetch as fetching
+from fog_common.files.chunk_transfer import OutgoingPiece
 from fog_common.files.fetch import FileFetch
-from fog_common.files.piece import OutgoingPiece
-from fog_common.files.sealed import PieceOpener, PieceSeal, PieceTerms, open_spool, spool, spool_name
+from fog_common.files.sealed_chunks import PieceOpener, PieceSeal, PieceTerms, open_spool, spool, spool_name
 from fog_common.files.store import SPARE_BYTES, MemoryFiles, load_file, partial_name, stored_file
 from fog_common.identity.authority import Authority
 from fog_common.wire.files import chunks

@@ -6,7 +6,7 @@ import runpy
 
 import pytest
 
-from fog_agent.daemon.exchange import AgentExchange
+from fog_agent.daemon.messaging import AgentExchange
 from fog_common.bus.base import Received
 from fog_common.errors import WireError
 from fog_common.ids import COORDINATOR

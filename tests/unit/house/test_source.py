@@ -166,7 +166,7 @@ ALLOWED = {
     "coordinator/fog_coordinator/shell/lease.py": {"datetime"},  # a duration
     "coordinator/fog_coordinator/shell/object_store.py": {"datetime"},  # the same
     "common/fog_common/identity/authority.py": {"datetime"},  # the dates in certificates, which are given
-    "common/fog_common/identity/findings.py": {"time.time", "time.gmtime", "time.strftime"},  # the end of a certificate, in a check
+    "common/fog_common/identity/certificate_check.py": {"time.time", "time.gmtime", "time.strftime"},  # the end of a certificate, in a check
     "agent/fog_agent/commands/enrolment.py": {"time.time"},  # the words for a line that the broker refuses
     "agent/fog_agent/commands/join.py": {"time.time"},  # whether the new certificate has expired
     "agent/fog_agent/daemon/service.py": {"time.time", "time.localtime"},  # reported in heartbeats, for `fogctl doctor`; the hours of training

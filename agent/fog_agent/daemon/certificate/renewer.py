@@ -12,11 +12,11 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_agent.daemon.node.short_child import run_module
+from fog_agent.daemon.node.run_in_child import run_module
 from fog_agent.shared.config import AgentConfig
 from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
-from fog_common.identity.files import certificate_in
+from fog_common.identity.pem_files import certificate_in
 from fog_common.system.credentials import credential, credential_path, write_whole
 
 log = logging.getLogger(__name__)

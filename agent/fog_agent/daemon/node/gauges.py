@@ -17,8 +17,8 @@ from fog_common.energy.meter import Meter
 from fog_common.energy.model import carbon_g
 from fog_common.system.child_process import resident_bytes
 from fog_common.system.guarded_calls import Errand
+from fog_common.wire.byte_counters import WRITTEN
 from fog_common.wire.control.messages import WorkerState
-from fog_common.wire.planes import WRITTEN
 
 
 class _Probe:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from fog_agent.daemon.node.short_child import run_module
+from fog_agent.daemon.node.run_in_child import run_module
 from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
 
@@ -33,7 +33,7 @@ def unseal_later(identity: IdentityConfig, state_dir: Path, digest: str, on_even
 def _unseal(state_dir: str, digest: str, *identity: str) -> str:
     """Returns `Unsealed.why`."""
     from fog_common.files.folder import FileFolder
-    from fog_common.files.sealed import PieceOpener, open_spool
+    from fog_common.files.sealed_chunks import PieceOpener, open_spool
     from fog_common.identity.keyring import Keyring
 
     try:

@@ -12,14 +12,14 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_agent.shared.frames import WorkerSetup
+from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.worker.devices.formats import RequestForm, form_of
 from fog_agent.worker.effects import Note, PublishReply, TakeLabels, Trace
 from fog_agent.worker.pending_requests import NO_TASK
 from fog_agent.worker.request_errors import HttpError
 from fog_common.runtime.host.host import Host
-from fog_common.runtime.requests import Respond
-from fog_common.telemetry.requests import ERRORS, count_request
+from fog_common.runtime.serving_events import Respond
+from fog_common.telemetry.inference_counters import ERRORS, count_request
 from fog_common.wire import topics
 from fog_common.wire.control.fragments import smallest
 from fog_common.wire.serving.deployment import Signature

@@ -11,7 +11,7 @@ from fog_agent.shared.http_config import HttpConfig
 from fog_agent.worker.http.access import why_off
 from fog_agent.worker.http.worker_interface import Inference
 from fog_common.errors import ConfigError
-from fog_common.telemetry.requests import COUNTS
+from fog_common.telemetry.inference_counters import COUNTS
 from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.text import printable
 

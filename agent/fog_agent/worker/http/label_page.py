@@ -24,7 +24,7 @@ from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.media import unscaled_pixels
 
 if TYPE_CHECKING:
-    from fog_agent.worker.monitor.capture_store import CaptureStore
+    from fog_agent.shared.capture_store import CaptureStore
 
 MOST_VALUES: Final = 1000
 """That are listed of one input."""

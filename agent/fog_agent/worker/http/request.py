@@ -18,7 +18,7 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 from msgspec import Meta, Raw, Struct
 
-from fog_agent.worker.http.values import binary_values, from_json, json_values, struct_code
+from fog_agent.worker.http.json_tensors import binary_values, from_json, json_values, struct_code
 from fog_agent.worker.request_errors import HttpError
 from fog_common.wire.serving.deployment import Datatype, ServedColumn, Signature, TensorSpec
 from fog_common.wire.types import FEW, LARGEST, Dims, Whole, Word

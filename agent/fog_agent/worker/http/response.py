@@ -10,10 +10,10 @@ from typing import Any, Final
 
 import msgspec
 
+from fog_agent.worker.http.json_tensors import best_columns, to_json
 from fog_agent.worker.http.request import PostedRequest
-from fog_agent.worker.http.values import best_columns, to_json
 from fog_agent.worker.request_errors import HttpError
-from fog_common.runtime.requests import Offering
+from fog_common.runtime.serving_events import Offering
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.data.requests.served_columns import column_order
 from fog_learning.serving.inference.checks import is_classifier

@@ -29,9 +29,9 @@ from fog_agent.worker.http.response import encode_answer, model_metadata, needed
 from fog_agent.worker.http.worker_interface import Inference
 from fog_agent.worker.request_errors import HttpError
 from fog_common.compat.version import version
-from fog_common.runtime.requests import Offering
+from fog_common.runtime.serving_events import Offering
 from fog_common.system.log_throttle import Repeats
-from fog_common.telemetry.requests import count_request, observe
+from fog_common.telemetry.inference_counters import count_request, observe
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.messages import InferRefusal, InferReply, InferRequest, InferTensor

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
-from fog_common.runtime.requests import Offering
+from fog_common.runtime.serving_events import Offering
 from fog_learning.serving.inference.messages import InferReply, InferRequest
 
 if TYPE_CHECKING:

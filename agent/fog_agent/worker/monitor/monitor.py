@@ -20,15 +20,15 @@ import msgspec
 from msgspec.structs import replace
 
 from fog_agent.shared.captured_rows import Feedback
-from fog_agent.shared.frames import WorkerSetup
-from fog_agent.worker.monitor.comparison import LabelComparison
+from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.worker.monitor.drift_tracker import DriftWatch
 from fog_agent.worker.monitor.feedback import feedback_refusal, parse_feedback
+from fog_agent.worker.monitor.label_comparison import LabelComparison
 from fog_agent.worker.monitor.sampling import AnsweredRows, Sampler
 from fog_agent.worker.request_errors import HttpError
 from fog_common.compat.formats import FormatError
 from fog_common.errors import FogError
-from fog_common.runtime.requests import Offering
+from fog_common.runtime.serving_events import Offering
 from fog_common.system.log_throttle import Repeats
 from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.serving.deployment import Deployment, ServingState
@@ -40,7 +40,7 @@ from fog_learning.serving.inference.checks import has_rows, why_no_labels
 from fog_learning.serving.inference.session import ModelSession
 
 if TYPE_CHECKING:
-    from fog_agent.worker.monitor.capture_store import CaptureStore
+    from fog_agent.shared.capture_store import CaptureStore
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +58,7 @@ class Monitor:
         self._setup, self._model, self._budget, self._look, self._sessions = setup, model, budget, look, sessions
         self.store: CaptureStore | None = None
         if model in setup.capture.models:
-            from fog_agent.worker.monitor import capture_store as store  # only such a worker pays for SQLite
+            from fog_agent.shared import capture_store as store  # only such a worker pays for SQLite
 
             self.store = store.CaptureStore(Path(setup.state_dir), model)
         self._sampler = Sampler(setup.capture.rows_per_minute)

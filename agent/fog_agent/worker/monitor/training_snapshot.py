@@ -9,8 +9,8 @@ from typing import Final
 
 import numpy as np
 
-from fog_agent.shared.frames import WorkerSetup
-from fog_agent.worker.monitor.capture_store import CaptureStore, StoreError
+from fog_agent.shared.capture_store import CaptureStore, StoreError
+from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.training.captured import write_captured

@@ -11,8 +11,8 @@ from msgspec import Meta, Struct
 from fog_common.compat.formats import CHECKPOINT_FORMAT, FORMAT, FormatError, check_format
 from fog_common.errors import WireError
 from fog_common.runtime.checkpoints.closed_rounds import ClosedRounds
-from fog_common.runtime.checkpoints.personalised_models import OwnTerms
 from fog_common.runtime.machine import Blob, Cancel, Cast, Close, Command, Finish, Machine, Measure, Rewind, Run, Save, Send, WakeAt
+from fog_common.runtime.personalised_models import OwnTerms
 from fog_common.runtime.ref_traversal import refs_in
 from fog_common.runtime.refs import is_transient
 from fog_common.transfer.blobs import Blobs, MemoryBlobs

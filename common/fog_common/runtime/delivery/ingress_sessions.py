@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_common.runtime.delivery.outbox import Outbox
+from fog_common.runtime.delivery.unacknowledged import Outbox
 from fog_common.runtime.placement_table import Table
 from fog_common.transfer.endpoint import Endpoint
 from fog_common.wire.topics import SESSION_MARK, Route

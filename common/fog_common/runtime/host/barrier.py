@@ -33,7 +33,7 @@ from fog_common.runtime.machine import Cancel, Cast, Close, Command, Finish, Han
 from fog_common.runtime.ref_traversal import map_refs, refs_in
 from fog_common.runtime.refs import is_transient, refuse_transient
 from fog_common.runtime.replicas.deltas import NO_BASE
-from fog_common.runtime.requests import Offering, Respond
+from fog_common.runtime.serving_events import Offering, Respond
 from fog_common.telemetry.metrics import refused
 from fog_common.wire.text import printable
 

@@ -29,27 +29,27 @@ from msgspec.structs import replace
 from fog_common.runtime.checkpoints.index import CheckpointIndex
 from fog_common.runtime.checkpoints.record import Program, Record
 from fog_common.runtime.delivery.consent_gate import MayMove, RowGate
-from fog_common.runtime.delivery.outbox import Outbox
+from fog_common.runtime.delivery.unacknowledged import Outbox
 from fog_common.runtime.effects import Compute, Effect, Persist, Raised
 from fog_common.runtime.host.barrier import Barrier
+from fog_common.runtime.host.garbage_collection import page_out, sweep
 from fog_common.runtime.host.inbound import Inbound
 from fog_common.runtime.host.outbound import Outbound
-from fog_common.runtime.host.placing import Placer
+from fog_common.runtime.host.placement_changes import Placer
 from fog_common.runtime.host.serving import Serving
 from fog_common.runtime.host.state import AGAIN, HostState
 from fog_common.runtime.host.stepping import Stepping
-from fog_common.runtime.host.sweep import page_out, sweep
 from fog_common.runtime.machine import Blob, Failed, Machine, Nearby, Numbers, Peer, Ran, Ref, Woke
 from fog_common.runtime.placement_table import Table
 from fog_common.runtime.ref_traversal import refs_in
 from fog_common.runtime.refs import Refs
 from fog_common.runtime.replicas.deltas import NO_BASE
-from fog_common.runtime.requests import Offering
+from fog_common.runtime.serving_events import Offering
 from fog_common.transfer.endpoint import Acked, Address, Arrived, Endpoint, LetterRefused, PublishFrame
-from fog_common.transfer.letters import Output
+from fog_common.transfer.messages import Output
 from fog_common.wire import topics
-from fog_common.wire.control.failed_rounds import Faults
 from fog_common.wire.control.messages import DesiredJob, ReplicaState, TaskState
+from fog_common.wire.control.op_failures import Faults
 from fog_common.wire.facts import NodeLink
 from fog_common.wire.text import printable
 

@@ -22,10 +22,10 @@ from typing import Any, Final
 
 from fog_common.errors import WireError
 from fog_common.runtime.checkpoints.record import Record
-from fog_common.runtime.delivery.outbox import Key
+from fog_common.runtime.delivery.unacknowledged import Key
 from fog_common.runtime.effects import HOST, Fetch, Missing, Replica, Tidings, decode_host_message
 from fog_common.runtime.host.barrier import Barrier
-from fog_common.runtime.host.placing import Placer
+from fog_common.runtime.host.placement_changes import Placer
 from fog_common.runtime.host.state import HostState
 from fog_common.runtime.machine import Blob, Delivered, Frequent, RowMessage
 from fog_common.runtime.ref_traversal import refs_in

@@ -9,12 +9,12 @@ import msgspec
 from msgspec import UNSET
 
 from fog_common.ids import CLOUD_SITE, COORDINATOR
-from fog_common.runtime.checkpoints.personalised_models import Collector
 from fog_common.runtime.checkpoints.spool import WINDOW
 from fog_common.runtime.effects import RESULT, Result
 from fog_common.runtime.host.state import HostState
 from fog_common.runtime.host.task import OpenTask
 from fog_common.runtime.machine import Blob, Cast, Delivered, Finish, Peer, RowMessage, Send, Started
+from fog_common.runtime.personalised_models import Collector
 from fog_common.runtime.ref_traversal import map_refs, refs_in
 from fog_common.transfer.endpoint import Address
 from fog_common.wire import topics

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from fog_common.runtime.host.garbage_collection import sweep
 from fog_common.runtime.host.state import HostState
-from fog_common.runtime.host.sweep import sweep
 from fog_common.runtime.host.task import OpenTask
 from fog_common.runtime.placement_table import Table
-from fog_common.runtime.requests import Deployed, Dismissed, Offering, Requested, Respond
+from fog_common.runtime.serving_events import Deployed, Dismissed, Offering, Requested, Respond
 from fog_common.wire.control.messages import Placement
 from fog_common.wire.serving.deployment import Deployment
 

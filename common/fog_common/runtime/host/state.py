@@ -11,8 +11,8 @@ from fog_common.runtime.checkpoints.index import CheckpointIndex
 from fog_common.runtime.checkpoints.record import Codebook, Program, Record
 from fog_common.runtime.delivery.consent_gate import RowGate
 from fog_common.runtime.delivery.ingress_sessions import IngressSessions
-from fog_common.runtime.delivery.outbox import Outbox
 from fog_common.runtime.delivery.recent_blobs import RecentBlobs
+from fog_common.runtime.delivery.unacknowledged import Outbox
 from fog_common.runtime.delivery.undelivered import Undelivered
 from fog_common.runtime.effects import Changed, Effect, Withdraw
 from fog_common.runtime.host.task import OpenTask
@@ -22,7 +22,7 @@ from fog_common.runtime.refs import Refs
 from fog_common.runtime.replicas.fetches import Fetches
 from fog_common.runtime.replicas.replication import Replication
 from fog_common.transfer.endpoint import Address, Endpoint, Letter
-from fog_common.wire.control.failed_rounds import Faults
+from fog_common.wire.control.op_failures import Faults
 
 KEPT: Final = 200
 """Number of stimuli that are remembered."""

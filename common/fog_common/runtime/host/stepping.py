@@ -6,13 +6,13 @@ it; a local request is refused; an op counts as failed; any other event ends the
 
 from __future__ import annotations
 
-from fog_common.runtime.checkpoints.personalised_models import Giver, Handing
 from fog_common.runtime.effects import Raised
 from fog_common.runtime.host.barrier import Barrier
 from fog_common.runtime.host.state import HostState
 from fog_common.runtime.host.task import OpenTask
 from fog_common.runtime.machine import Command, Delivered, Event, Failed, Finish, Ran
-from fog_common.runtime.requests import Requested, Respond
+from fog_common.runtime.personalised_models import Giver, Handing
+from fog_common.runtime.serving_events import Requested, Respond
 from fog_common.wire.text import printable
 
 

@@ -8,12 +8,12 @@ from typing import Final
 import msgspec
 
 from fog_common.runtime.checkpoints.closed_rounds import ClosedRounds
-from fog_common.runtime.checkpoints.personalised_models import Collector, Giver
 from fog_common.runtime.checkpoints.record import Record, decoder_of
 from fog_common.runtime.checkpoints.spool import Spool
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.machine import Cast, Delivered, Event, Finish, Machine, Peer, Ran, Rewind, Send
-from fog_common.runtime.requests import Requested
+from fog_common.runtime.personalised_models import Collector, Giver
+from fog_common.runtime.serving_events import Requested
 
 LEAST: Final = 2
 """Events between two copies, at least."""

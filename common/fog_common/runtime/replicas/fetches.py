@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from msgspec import Struct, structs
 
-from fog_common.runtime.delivery.outbox import Key, Outbox
+from fog_common.runtime.delivery.unacknowledged import Key, Outbox
 from fog_common.runtime.effects import Fetch
 from fog_common.runtime.machine import Peer
 from fog_common.runtime.placement_table import Table

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from fog_common.runtime.checkpoints.index import CheckpointIndex
 from fog_common.runtime.checkpoints.record import Record
-from fog_common.runtime.delivery.outbox import Key, Outbox
+from fog_common.runtime.delivery.unacknowledged import Key, Outbox
 from fog_common.runtime.placement_table import Table
 from fog_common.runtime.refs import BlobTable
 from fog_common.runtime.replicas.deltas import copy_of, letter_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from fog_common.wire.api.jobs import BudgetUse, Energy, JobSummary, SourceShown
-from fog_common.wire.control.link import LinkReport
+from fog_common.wire.control.link_report import LinkReport
 from fog_common.wire.control.messages import Profile
 from fog_common.wire.security.privacy import LedgerStates
 
@@ -91,7 +91,7 @@ class NodeDetails(NodeSummary, frozen=True, kw_only=True):
     counters: dict[str, float]
     energy_j: dict[str, float]
     rights: tuple[str, ...] | None = None
-    """Of its record (fog_common.wire.api.trust.Right); null: it has none."""
+    """Of its record (fog_common.wire.api.access_control.Right); null: it has none."""
     ledgers: LedgerStates = ()
     """The privacy that its data sets have spent, by its last heartbeat."""
     link: LinkReport | None = None

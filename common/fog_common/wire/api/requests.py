@@ -12,6 +12,7 @@ from typing import Annotated, Any, ClassVar, Final, Generic, Literal, TypeVar
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.ids import Id
+from fog_common.wire.api.access_control import AuditLog, NodeLabels, NodeRevoked, NodeSet, OperatorRole, RevocationList, Right
 from fog_common.wire.api.data_stats import RelayedStats
 from fog_common.wire.api.devices import DeviceList
 from fog_common.wire.api.enrolment import TicketList
@@ -20,12 +21,11 @@ from fog_common.wire.api.fleet import Drained, NodeDetails, NodeList, NodeRemove
 from fog_common.wire.api.inference import InferenceRoute
 from fog_common.wire.api.jobs import JobList, JobLog, JobNow, JobRemoved, JobResult, JobStatus, Submitted
 from fog_common.wire.api.logs import WorkerLog
-from fog_common.wire.api.loops import LoopList, LoopStatus
 from fog_common.wire.api.models import ModelDetails, ModelList, ModelRemoved, ModelTagged, Provenance, Pushed, VersionTag
 from fog_common.wire.api.plans import DryRun
+from fog_common.wire.api.retraining import LoopList, LoopStatus
 from fog_common.wire.api.rollouts import RolloutStatus
-from fog_common.wire.api.trust import AuditLog, NodeLabels, NodeRevoked, NodeSet, OperatorRole, RevocationList, Right
-from fog_common.wire.control.link import LinkKind
+from fog_common.wire.control.link_report import LinkKind
 from fog_common.wire.control.logs import LineCount, LogCursor
 from fog_common.wire.data.data_stats import StatsAsk
 from fog_common.wire.files.modules import ShippedModule

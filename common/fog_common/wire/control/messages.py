@@ -14,9 +14,10 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.errors import TooLarge, WireError
 from fog_common.ids import Id
-from fog_common.wire.control.failed_rounds import OpFault
-from fog_common.wire.control.link import LinkKind, LinkReport
+from fog_common.wire.byte_counters import Planes
+from fog_common.wire.control.link_report import LinkKind, LinkReport
 from fog_common.wire.control.logs import LogPiece, LogQuery
+from fog_common.wire.control.op_failures import OpFault
 from fog_common.wire.control.peers import Peer
 from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
 from fog_common.wire.control.retained_jobs import MOST_ENDS, HeldJob, JobEnd, Pause
@@ -27,7 +28,6 @@ from fog_common.wire.data.contents import Contents
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery
 from fog_common.wire.data.inputs import ExampleSet, Inputs
 from fog_common.wire.facts import NodeFacts
-from fog_common.wire.planes import Planes
 from fog_common.wire.security.enrolment import Enrolling
 from fog_common.wire.security.job_key import KeyGrant
 from fog_common.wire.security.privacy import LedgerStates, Noise

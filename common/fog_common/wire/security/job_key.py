@@ -18,6 +18,6 @@ class KeyGrant(Struct, frozen=True):
     challenge: Word = ""
     """As the node's worker has reported it last."""
     signature: ShortBytes = b""
-    """Of fog_common.sealing.grants.statement."""
+    """Of fog_common.sealing.signed_tables.statement."""
     vocabulary_key: ShortBytes | UnsetType = UNSET
     """The key of `Inputs.vocabulary`, wrapped like the job's. No other key opens that, so it needs no signature."""

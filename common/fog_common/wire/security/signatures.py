@@ -12,7 +12,7 @@ _Signature = Annotated[bytes, Meta(max_length=128)]
 
 
 class SealedParcel(Struct, frozen=True):
-    """Bytes that one holder of a certificate has wrapped for another, and signed (fog_common.identity.parcels)."""
+    """Bytes that one holder of a certificate has wrapped for another, and signed (fog_common.identity.envelopes)."""
 
     certificate: CertificateBytes
     signature: _Signature
@@ -27,7 +27,7 @@ class CoordinatorStamp(Struct, frozen=True):
 
 
 class RequestProof(Struct, frozen=True):
-    """An operator's signature on a request (fog_common.identity.calls)."""
+    """An operator's signature on a request (fog_common.identity.signed_requests)."""
 
     certificate: CertificateBytes
     signature: _Signature

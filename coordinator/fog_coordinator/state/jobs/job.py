@@ -12,14 +12,14 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 from fog_common.ids import Id
 from fog_common.runtime.machine import Blob
 from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, FINISHED, PLACED, WAITING
-from fog_common.wire.control.failed_rounds import OpFault
+from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.messages import Placement
+from fog_common.wire.control.op_failures import OpFault
 from fog_common.wire.control.personalised_models import OwnLack
 from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
 from fog_common.wire.data.consent import RowTerms
 from fog_common.wire.data.inputs import Inputs, Moments
 from fog_common.wire.files.modules import ShippedModule, pinned_module
-from fog_common.wire.planes import Planes
 from fog_common.wire.security.privacy import LineageAccount, RdpCurve
 from fog_common.wire.serving.deployment import MAX_BATCH, StoredFile
 from fog_common.wire.types import (

@@ -10,10 +10,10 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fog_common.errors import ConfigError
-from fog_common.telemetry.requests import REQUESTS
+from fog_common.telemetry.inference_counters import REQUESTS
 from fog_common.wire.api.states import ENDED, FAILED, PLACED
+from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.messages import DesiredJob
-from fog_common.wire.planes import Planes
 from fog_common.wire.text import gist, listed
 from fog_coordinator.state.counters import Tally
 from fog_coordinator.state.effects import Row, Tables

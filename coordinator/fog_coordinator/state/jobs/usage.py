@@ -9,9 +9,9 @@ import msgspec
 from msgspec import Meta, Struct
 
 from fog_common.ids import Id
+from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.control.usage import Mark
-from fog_common.wire.planes import Planes
 from fog_common.wire.types import LARGEST, MANY, Amount, Whole
 from fog_coordinator.state.effects import Row
 

@@ -13,13 +13,13 @@ import msgspec
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
-from fog_common.identity.roles import Holder
+from fog_common.identity.interfaces import Holder
 from fog_common.ids import Id
-from fog_common.telemetry.speed import speed_facts
+from fog_common.telemetry.node_speed import speed_facts
+from fog_common.wire.api.access_control import NodeRecord, Right
 from fog_common.wire.api.states import ONLINE, UNKNOWN
-from fog_common.wire.api.trust import NodeRecord, Right
 from fog_common.wire.control.fragments import dropping
-from fog_common.wire.control.link import LinkReport
+from fog_common.wire.control.link_report import LinkReport
 from fog_common.wire.control.messages import Profile, WorkerState
 from fog_common.wire.facts import NodeFacts
 from fog_common.wire.security.privacy import LedgerStates

@@ -10,8 +10,8 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.api.states import OFFLINE, ONLINE, UNKNOWN
-from fog_common.wire.api.trust import NodeRecord
 from fog_common.wire.control.messages import Announce, Heartbeat, Presence, Profile
 from fog_common.wire.versions import mismatch
 from fog_coordinator.state.credentials import Credentials

@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_common.wire.control.link import LinkReport
+from fog_common.wire.control.link_report import LinkReport
 from fog_common.wire.control.messages import WorkerState
 
 MAX_FRUITLESS: Final = 3

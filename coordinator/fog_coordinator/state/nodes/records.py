@@ -10,7 +10,7 @@ from collections.abc import Container, Iterable, Mapping
 
 import msgspec
 
-from fog_common.wire.api.trust import NodeLabels, NodeRecord
+from fog_common.wire.api.access_control import NodeLabels, NodeRecord
 from fog_common.wire.serving.devices import DeviceTable
 from fog_coordinator.state.effects import Row
 from fog_coordinator.state.nodes.node import REVOKED

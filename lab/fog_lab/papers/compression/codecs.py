@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_common.wire.planes import ByteUse
+from fog_common.wire.byte_counters import ByteUse
 from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, find_data, held, mean_std
 from fog_lab.papers.compression.runs import DENSE, CodecPair, Course, LeanStar
 

@@ -6,7 +6,7 @@ from typing import Any, Final, Literal
 
 from msgspec import Struct, field
 
-from fog_common.wire.planes import ByteUse
+from fog_common.wire.byte_counters import ByteUse
 from fog_lab.papers.stage import CLOUD, Finished, Stage, star
 from fog_learning.job.compression_scheme import Scheme
 from fog_sim.links import LAN, NodeModel

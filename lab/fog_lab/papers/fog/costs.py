@@ -7,7 +7,7 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.energy.hardware import RADIOS, Radio
-from fog_common.energy.tail import Tail
+from fog_common.energy.radio_tail import Tail
 from fog_lab.papers.fog.grid import GridPoint, LinkName, Workload
 from fog_lab.papers.stage import Finished, Stage, StageTask, star
 from fog_sim.links import LinkModel

@@ -10,7 +10,7 @@ from typing import Any, Final
 from msgspec import Struct, to_builtins
 from msgspec.structs import asdict, replace
 
-from fog_common.wire.planes import ByteUse
+from fog_common.wire.byte_counters import ByteUse
 from fog_lab.papers.base import difference
 from fog_lab.papers.stage import Stage, StageTask, star
 from fog_learning.core.job_reader import job_from

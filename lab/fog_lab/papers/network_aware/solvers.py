@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_common.system.tether import die_with_parent
+from fog_common.system.die_with_parent import die_with_parent
 from fog_learning.protocols.offload.movement.network import FlowNetwork, build_network, most_processed
 from fog_learning.protocols.offload.movement.planning import cheapest_plan
 from fog_learning.protocols.offload.movement.problem import ErrorCost, MovementProblem, full_mesh, movement_problem

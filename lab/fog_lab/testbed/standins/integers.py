@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final
 
 from fog_common.errors import OpError, WireError
-from fog_common.telemetry.speed import Speed
+from fog_common.telemetry.node_speed import Speed
 from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
 from fog_common.wire.data.inputs import ExampleSet, Inputs
 from fog_lab.testbed.standins import vertical

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from fog_common.errors import OpError
-from fog_common.telemetry.speed import Speed
+from fog_common.telemetry.node_speed import Speed
 from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
 from fog_common.wire.data.inputs import ExampleSet, Inputs
 from fog_lab.testbed.standins.shares_ops import OPS

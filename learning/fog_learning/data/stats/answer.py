@@ -15,8 +15,8 @@ from fog_common import config
 from fog_common.disclosure import problem_of, without_values
 from fog_common.errors import ConfigError, WireError
 from fog_common.identity.config import IdentityConfig
-from fog_common.identity.parcels import packed, unpacked
-from fog_common.identity.roles import Keys
+from fog_common.identity.envelopes import packed, unpacked
+from fog_common.identity.interfaces import Keys
 from fog_common.wire.data.data_stats import MOST_BYTES, Limits, NodeFigures, StatsAnswer, StatsAsk, StatsOrder
 from fog_common.wire.security.signatures import SealedParcel
 from fog_common.wire.text import printable

@@ -11,8 +11,8 @@ from typing import Final
 
 from msgspec import Struct, field
 
-from fog_common.runtime.checkpoints.personalised_models import GRACE_S
 from fog_common.runtime.machine import Command, Failed, Handle, Ran, Ref, Run, Send, Waiting
+from fog_common.runtime.personalised_models import GRACE_S
 from fog_common.wire.api.slots import PeerPart
 from fog_common.wire.text import printable
 from fog_learning.methods.gossip.messages import AskModel

@@ -12,8 +12,8 @@ from typing import Final
 from msgspec import Struct, field
 
 from fog_common.runtime.machine import Command, Delivered, Event, Failed, Machine, Ran, Ref, RunOn, Send, WakeAt, Woke
-from fog_common.runtime.requests import Deployed, Dismissed, Offering, Requested, Respond
-from fog_common.telemetry.requests import ROWS, count_request, observe
+from fog_common.runtime.serving_events import Deployed, Dismissed, Offering, Requested, Respond
+from fog_common.telemetry.inference_counters import ROWS, count_request, observe
 from fog_common.wire.serving.deployment import ServingState, ShadowCounts
 from fog_learning.core.op import TOUCH_FLOPS
 from fog_learning.methods.serve.backlog import Admitted, Caller, RequestQueue

@@ -9,7 +9,7 @@ from __future__ import annotations
 from msgspec import Struct, field
 
 from fog_common.runtime.machine import Command, Delivered, Event, Failed, Joined, Left, Machine, OpNumbers, Ran, RunOn, Send, Started, WakeAt
-from fog_common.runtime.requests import Deployed, Offering, Requested, Respond
+from fog_common.runtime.serving_events import Deployed, Offering, Requested, Respond
 from fog_common.wire.serving.deployment import Deployment, ServingState
 from fog_common.wire.serving.split import SplitState
 from fog_learning.core.costs.cut_codecs import cut_name

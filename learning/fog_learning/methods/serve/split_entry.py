@@ -12,7 +12,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Delivered, Event, Failed, Joined, Left, OpNumbers, Ran, RunOn, Send, Started, Woke
-from fog_common.telemetry.requests import ROWS
+from fog_common.telemetry.inference_counters import ROWS
 from fog_common.wire.serving.deployment import ServingState
 from fog_common.wire.serving.split import SplitState
 from fog_common.wire.text import printable

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 
 from msgspec import Struct, field
 
-from fog_common.runtime.checkpoints.personalised_models import GRACE_S
 from fog_common.runtime.machine import Cast, Command, Numbers, Ref, Send, Waiting
+from fog_common.runtime.personalised_models import GRACE_S
 from fog_learning.protocols.evaluator.remote import ModelRated, RateModel, Ticket
 
 

@@ -19,7 +19,7 @@ import msgspec
 
 from fog_common.errors import ConfigError, FogError, Refused
 from fog_common.files.folder import FileFolder
-from fog_common.system.tether import die_with_parent
+from fog_common.system.die_with_parent import die_with_parent
 from fog_common.wire.api.files import MOST_ONNX_BYTES
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.serving.deployment import Export

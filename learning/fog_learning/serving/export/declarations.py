@@ -10,7 +10,7 @@ from typing import Any, Final
 import numpy as np
 from onnx import ModelProto, TensorProto, ValueInfoProto, helper
 
-from fog_common.config.mismatch import suggest
+from fog_common.config.validation import suggest
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
 from fog_common.wire.data.media import DeclaredImage, SoundInput

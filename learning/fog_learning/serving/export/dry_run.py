@@ -17,7 +17,7 @@ from typing import Final
 
 from fog_common.disclosure import Problem, framed, problem_of, public
 from fog_common.errors import FogError
-from fog_common.system.tether import die_with_parent
+from fog_common.system.die_with_parent import die_with_parent
 from fog_learning.serving.export.converted import NOT_INSTALLED
 from fog_learning.serving.export.writing import NO_MODULE
 from fog_learning.training.process.export_trial import NOT_TRIED, SETUP_FILE, WARNINGS_FILE

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from fog_common.errors import OpError
-from fog_common.system import child_process, tether
+from fog_common.system import child_process, die_with_parent
 from fog_common.system.child_process import resident_bytes
 from fog_learning.serving.inference.session import Feed
 from fog_learning.serving.providers.comparison import Outputs
@@ -124,7 +124,7 @@ class ProviderProcess:
     def _watch(self) -> None:
         """Thread: start the process, and end it when that is due. The kernel kills it when this thread, its parent, dies."""
         fd, limits = self._theirs.fileno(), self._limits
-        command = tether.tethered(sys.executable, "-m", self._module, str(fd), self._provider, str(limits.threads))
+        command = die_with_parent.tethered(sys.executable, "-m", self._module, str(fd), self._provider, str(limits.threads))
         null = subprocess.DEVNULL  # a library's messages may quote inputs
         process = None
         try:

@@ -15,7 +15,7 @@ from msgspec import UNSET
 
 from fog_common.disclosure import framed, problem_of, public
 from fog_common.errors import FogError, OpError
-from fog_common.telemetry.speed import Speed
+from fog_common.telemetry.node_speed import Speed
 from fog_common.wire import tensors
 from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
 from fog_common.wire.data.inputs import ExampleSet, Inputs, LearnerCosts, SharedWeights

@@ -12,7 +12,7 @@ from msgspec import UnsetType
 
 from fog_common.disclosure import framed, joined, problem_of, public
 from fog_common.errors import ConfigError, FogError, OpError
-from fog_common.telemetry.speed import Speed
+from fog_common.telemetry.node_speed import Speed
 from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
 from fog_common.wire.data.inputs import ExampleSet, Inputs
 from fog_common.wire.tensors import Buffer

@@ -16,7 +16,7 @@ from typing import Final
 import torch
 from torch.nn.functional import cross_entropy
 
-from fog_common.telemetry.speed import Speed
+from fog_common.telemetry.node_speed import Speed
 from fog_learning.job.sections import Train
 from fog_learning.models import resolve_model
 from fog_learning.models.build import build

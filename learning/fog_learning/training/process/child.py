@@ -30,7 +30,7 @@ import numpy as np
 
 from fog_common.disclosure import Problem, as_problem, framed, named_problem_of, problem_of, public, without_values
 from fog_common.errors import FogError
-from fog_common.system.tether import die_with_parent, go_first
+from fog_common.system.die_with_parent import die_with_parent, go_first
 from fog_learning.training.gpu import gpu_problem, uses_gpu
 from fog_learning.training.job_warnings import take_warnings, warn
 from fog_learning.training.learner import Arrays, Context, Learner, Round, declarations_digest

@@ -24,7 +24,7 @@ from msgspec import UNSET
 from fog_common.disclosure import Problem, public
 from fog_common.errors import FogError
 from fog_common.system.child_process import environment
-from fog_common.system.tether import tethered
+from fog_common.system.die_with_parent import tethered
 from fog_learning.job.sections import JobFile
 from fog_learning.training.process.parent import LearnerProcess
 

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_agent.shared import pipe
-from fog_agent.shared.frames import Assign, Stop, WorkerSetup
+from fog_agent.shared.pipe_frames import Assign, Stop, WorkerSetup
 from fog_agent.worker import threads
 from fog_common.bus.base import BrokerConfig, LinkStats, Received
 from fog_common.files.folder import FileFolder

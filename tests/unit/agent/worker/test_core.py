@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.shared.frames import State, WorkerSetup
+from fog_agent.shared.pipe_frames import State, WorkerSetup
 from fog_agent.worker import core as rules
 from fog_agent.worker import hosting
 from fog_agent.worker.checkpoint_queue import RETRY_S

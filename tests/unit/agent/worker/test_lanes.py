@@ -7,8 +7,8 @@ from collections.abc import Callable
 from contextlib import closing
 from typing import Any
 
+from fog_agent.worker.op_queue import OpDone
 from fog_agent.worker.op_threads import Lender, OpLanes
-from fog_agent.worker.opqueue import OpDone
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.machine import Handle
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from fog_agent.shared import pipe
-from fog_agent.shared.frames import State, WorkerSetup
+from fog_agent.shared.pipe_frames import State, WorkerSetup
 from fog_agent.worker.threads import Worker
 from fog_common.bus.base import BrokerConfig, Denied
 

@@ -8,13 +8,13 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.shared.frames import WorkerSetup
+from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.worker.table_trust import TableTrust
 from fog_common.bus.base import BrokerConfig
 from fog_common.identity.authority import Authority
 from fog_common.identity.keyring import Keyring
 from fog_common.runtime.machine import Peer
-from fog_common.sealing.grants import WRAPPING, digest_of, statement, terms_of
+from fog_common.sealing.signed_tables import WRAPPING, digest_of, statement, terms_of
 from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_common.wire.security.job_key import KeyGrant
 from fog_common.wire.serving.deployment import Deployment, Export, Release, StoredFile

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 import pytest
 
-from fog_agent.shared.frames import WorkerSetup
+from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.worker import hosting
-from fog_agent.worker.opqueue import OpDone
+from fog_agent.worker.op_queue import OpDone
 from fog_agent.worker.threads import Worker
 from fog_common.bus.base import BrokerConfig, Denied
 from fog_common.runtime.effects import Compute

@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fog_common.bus.base import Received
-from fog_common.bus.client import PahoClient
 from fog_common.bus.packets import PacketReader, publish_head
+from fog_common.bus.paho_client import PahoClient
 from fog_common.errors import WireError
 
 Wired = tuple[PahoClient, socket.socket]

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from fog_common.bus.access import HEADER_ROOM, MQTT_MAX_PAYLOAD, payload_limit
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig
-from fog_common.bus.sendqueue import MAX_TRIES, Queued, SendQueue
+from fog_common.bus.send_queue import MAX_TRIES, Queued, SendQueue
 
 
 def longest(low: float, high: float) -> float:

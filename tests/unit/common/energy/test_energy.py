@@ -10,7 +10,7 @@ from fog_common.energy.battery import Battery
 from fog_common.energy.hardware import LTE, Radio
 from fog_common.energy.meter import Meter
 from fog_common.energy.model import EnergyConfig, carbon_g
-from fog_common.energy.tail import Tail
+from fog_common.energy.radio_tail import Tail
 from fog_common.telemetry.metrics import USES, joules
 from support.boards import battery_tree
 

@@ -13,9 +13,9 @@ import pytest
 from fog_agent.worker.checkpoint_store import CheckpointStore
 from fog_common import buffers
 from fog_common.buffers import MappedFile, content_digest, map_file
-from fog_common.files import spill
+from fog_common.files import spill_to_disk
 from fog_common.files.folder import FileFolder
-from fog_common.files.spill import SpillFolder
+from fog_common.files.spill_to_disk import SpillFolder
 from fog_common.runtime.checkpoints.record import Record
 from fog_common.runtime.machine import Blob
 from fog_common.transfer.endpoint import Content, Endpoint, TransferLimits
@@ -75,7 +75,7 @@ def test_a_blob_goes_on_in_memory_when_the_disk_fills_in_its_middle(tmp_path, mo
 
 
 def test_without_disk_and_memory_an_update_waits_at_its_sender_until_the_one_before_is_used(tmp_path, monkeypatch):
-    monkeypatch.setattr(spill, "spare_disk_bytes", lambda folder: 0)
+    monkeypatch.setattr(spill_to_disk, "spare_disk_bytes", lambda folder: 0)
     net = Net()
     bob = receiver(net, SpillFolder(tmp_path), "wait")
     ada, eve = send(net, "ada", bob), send(net, "eve", bob, MODEL[::-1])

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fog_common.errors import ConfigError
-from fog_common.identity.invitation import Invitation, invitation_in
+from fog_common.identity.enrolment_token import Invitation, invitation_in
 
 INVITATION = Invitation("pi-1", "main", "192.168.1.10", 8883, 8884, bytes(range(33)), bytes(range(100, 116)), 1_800_000_000, 1_800_003_600)
 LINE = INVITATION.line

@@ -8,7 +8,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from fog_common.runtime.checkpoints.personalised_models import GRACE_S, KEEP, Collector, Giver, OwnModel, OwnTerms, OwnWanted
 from fog_common.runtime.machine import (
     Blob,
     Cast,
@@ -28,6 +27,7 @@ from fog_common.runtime.machine import (
     WakeAt,
     Woke,
 )
+from fog_common.runtime.personalised_models import GRACE_S, KEEP, Collector, Giver, OwnModel, OwnTerms, OwnWanted
 
 TERMS = OwnTerms("trainer", derived=False, overlays=True, stays=False, wait_s=100.0, most_bytes=100)
 PEERS = [Peer(f"t{slot}", "trainer", slot, f"n{slot}", "home", "edge", 1) for slot in range(3)]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fog_common.wire.control.failed_rounds import LONGEST_WHY, Faults, OpFault
+from fog_common.wire.control.op_failures import LONGEST_WHY, Faults, OpFault
 
 
 def test_a_round_counts_once_however_often_its_op_fails():

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 import pytest
 from msgspec import field
 
-from fog_agent.worker.opqueue import OpQueue
+from fog_agent.worker.op_queue import OpQueue
 from fog_common.runtime.checkpoints.index import CheckpointIndex
 from fog_common.runtime.checkpoints.record import Program
 from fog_common.runtime.effects import Compute, Persist, Withdraw

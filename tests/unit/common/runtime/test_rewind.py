@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from fog_common.runtime.host.sweep import sweep
+from fog_common.runtime.host.garbage_collection import sweep
 from fog_common.runtime.machine import Close, Command, Delivered, Finish, Handle, Ref, Rewind, RoundRecord, Run, Save, Send
 from support.few import few
 from support.puppets import Puppet, Puppets, Word, gone, moved, peer

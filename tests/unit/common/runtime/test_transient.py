@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import WireError
 from fog_common.runtime.checkpoints.record import Codebook, Program
-from fog_common.runtime.host.sweep import sweep
+from fog_common.runtime.host.garbage_collection import sweep
 from fog_common.runtime.machine import Cast, Command, Delivered, Finish, Handle, Ref, Rewind, Run, RunOn, Save, Send
 from support.puppets import Asker, Puppet, Puppets, Word, moved, peer
 

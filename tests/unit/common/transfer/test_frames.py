@@ -19,7 +19,7 @@ from fog_common.transfer import frames
 from fog_common.transfer.assembly import Assembly
 from fog_common.transfer.endpoint import PublishFrame, TransferLimits
 from fog_common.transfer.frames import Ack, BlobPart, BlobState, Chunk, LetterState, Offer, StateProbe
-from fog_common.transfer.window import Ranges, beyond_bytes, bits, mask_of
+from fog_common.transfer.number_sets import Ranges, beyond_bytes, bits, mask_of
 from fog_common.wire import topics
 from support.few import draws
 from support.letternet import JOB, KIND, Net, Site, content

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fog_common.transfer import sizing
+from fog_common.transfer import frame_sizes
 from fog_common.transfer.endpoint import BlobMeta, TransferLimits
-from fog_common.transfer.sizing import LinkRates
+from fog_common.transfer.frame_sizes import LinkRates
 from support.few import draws
 from support.letternet import KIND, Net, Site, Weather, content
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.thorough
 def tiny_frames():
     """Let slow links cut even these small blobs anew."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sizing, "MIN_FRAME_BYTES", 1024)
+        patch.setattr(frame_sizes, "MIN_FRAME_BYTES", 1024)
         yield
 
 

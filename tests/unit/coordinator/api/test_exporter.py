@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_common.identity.roles import Holder
+from fog_common.identity.interfaces import Holder
 from fog_common.telemetry.exposition import render
 from fog_common.telemetry.metrics import BY_NAME, METRICS, SERVING, Samples
 from fog_common.wire.control import messages

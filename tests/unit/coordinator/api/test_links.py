@@ -9,7 +9,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.wire.api.jobs import JobStatus, LinkBytes
-from fog_common.wire.control.link import LinkReport, TransferState
+from fog_common.wire.control.link_report import LinkReport, TransferState
 from fog_common.wire.control.messages import Announce, Heartbeat, Presence
 from fog_coordinator.api.job_status import status
 from fog_coordinator.api.nodes import node_details

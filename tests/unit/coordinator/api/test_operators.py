@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from fog_common.wire.api.trust import NodeRecord
+from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.control.messages import Reply, Request
 from fog_coordinator.routing import requests
 from fog_coordinator.security import audit

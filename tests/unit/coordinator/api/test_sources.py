@@ -12,9 +12,9 @@ from fog_common.runtime.machine import Numbers
 from fog_common.telemetry.exposition import render
 from fog_common.wire.api.jobs import SourceShown
 from fog_common.wire.api.requests import ReadJob, ReadTop
+from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.messages import Heartbeat
 from fog_common.wire.control.slots import Slots
-from fog_common.wire.planes import Planes
 from fog_coordinator.api.prometheus import Exporter
 from support.stand_ins import StandIn, World
 

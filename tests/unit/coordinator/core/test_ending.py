@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from fog_common.runtime.machine import RoundRecord, Waiting
+from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.messages import Desired, Heartbeat, TaskState, WorkerState
-from fog_common.wire.planes import Planes
 from fog_coordinator.state.effects import JournalRecord, Tell
 from fog_coordinator.state.timeouts import Rules
 from support.running_jobs import fleet, running, trained

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.api.requests import ListNodes, ReadNode
-from fog_common.wire.api.trust import NodeRecord
 from fog_common.wire.control.messages import Profile
 from support.stand_ins import StandIn, World
 

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fog_common.errors import WireError
+from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.api.requests import AddDevices
-from fog_common.wire.api.trust import NodeRecord
 from fog_coordinator.api.devices import add_devices, list_devices
 from fog_coordinator.core import Core
 from fog_coordinator.security.broker_users import AGAIN_S, BARRED, LATE_S, BrokerGuest, BrokerUsers

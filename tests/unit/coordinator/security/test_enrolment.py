@@ -11,10 +11,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from fog_common.identity.invitation import OneTimeKey
+from fog_common.identity.enrolment_token import OneTimeKey
 from fog_common.identity.keys import new_key, point_of
+from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.api.requests import ReadAudit, ReadNode, ReadRevoked, RemoveNode, RevokeNode
-from fog_common.wire.api.trust import NodeRecord
 from fog_common.wire.security.enrolment import EnrolAnswer, Renewal
 from fog_coordinator.security.enrolment import OFFER_S, REMEMBERED_S
 from fog_coordinator.state.effects import JournalRecord, Tell

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fog_common.telemetry.metrics import SOURCES, USES, joules
+from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.messages import Heartbeat, WorkerState
-from fog_common.wire.planes import Planes
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.telemetry.energy import forget_readings, share_energy

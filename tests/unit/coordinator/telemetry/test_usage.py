@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from fog_agent.worker.counters import UsageCounter
 from fog_common.energy.model import Parts
+from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.control.usage import Mark, Usage
-from fog_common.wire.planes import Planes
 from fog_common.wire.types import FEW, LARGEST
 from fog_coordinator.state.jobs.usage import SPARE_SPANS, RoundUsage
 

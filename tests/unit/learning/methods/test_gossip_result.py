@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 from fog_common.errors import OpError
-from fog_common.runtime.checkpoints.personalised_models import GRACE_S
 from fog_common.runtime.machine import (
     Blob,
     Cast,
@@ -28,6 +27,7 @@ from fog_common.runtime.machine import (
     Started,
     Woke,
 )
+from fog_common.runtime.personalised_models import GRACE_S
 from fog_common.wire.control.slots import Slots
 from fog_lab.campaigns.last_models import flat, scores
 from fog_lab.campaigns.vectors import VectorBook

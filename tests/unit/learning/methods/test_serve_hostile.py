@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Delivered
-from fog_common.runtime.requests import Deployed
+from fog_common.runtime.serving_events import Deployed
 from fog_common.wire.serving.deployment import Deployment, Release
 from fog_common.wire.serving.split import NodeSplit, SegmentChain
 from fog_learning.methods.serve import chains, segment, split_entry

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from fog_agent.daemon.node.contents import opened
+from fog_agent.daemon.node.dataset_contents import opened
 from fog_agent.shared.policy import Policy
 from fog_common.wire.data.contents import Contents
 from support.agent_core import fresh

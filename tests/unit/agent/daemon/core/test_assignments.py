@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from fog_agent.daemon.assignments import Stored
 from fog_agent.daemon.core import AgentCore
 from fog_agent.daemon.effects import Forget, SaveIncarnation, Speak, StopWorker, StoreEnds, StoreTable
-from fog_agent.daemon.exchange import AgentExchange
 from fog_agent.daemon.job_cleanup import FORGET_S
+from fog_agent.daemon.messaging import AgentExchange
 from fog_agent.daemon.supervisor import CANNOT_START
 from fog_common.bus.base import BusEvent, Connected, Disconnected
 from fog_common.files.store import stored_file

@@ -16,11 +16,11 @@ from fog_agent.daemon.supervisor import AgentLimits
 from fog_agent.shared.policy import Policy
 from fog_agent.shared.traffic_budget import Date, MonthLimits
 from fog_common.bus.base import LinkStats
-from fog_common.files.sealed import PieceOpener, PieceSeal, open_spool
-from fog_common.files.sending import PieceSender
+from fog_common.files.sealed_chunks import PieceOpener, PieceSeal, open_spool
+from fog_common.files.sender import PieceSender
 from fog_common.files.store import MemoryFiles
 from fog_common.identity.authority import Authority
-from fog_common.wire.control.link import DOWNLOADED
+from fog_common.wire.control.link_report import DOWNLOADED
 from fog_common.wire.control.messages import Heartbeat, Presence, WorkerState
 from support.agent_core import COORDINATOR, PROFILE, desired, heartbeat, wanted
 from support.identities import keyring

@@ -11,8 +11,8 @@ from fog_agent.daemon.effects import AssignWorker, SendFileFrame, UnsealPieces
 from fog_agent.daemon.file_cache import GIVE_WAY_S, KEEP_UNUSED
 from fog_agent.daemon.supervisor import DAY_S, AgentLimits
 from fog_agent.shared.policy import DayLimits, Policy
-from fog_common.files.sealed import PieceOpener, PieceSeal, open_spool
-from fog_common.files.sending import PieceSender
+from fog_common.files.sealed_chunks import PieceOpener, PieceSeal, open_spool
+from fog_common.files.sender import PieceSender
 from fog_common.files.store import SPARE_BYTES, MemoryFiles
 from fog_common.identity.authority import Authority
 from fog_common.wire.control.messages import TaskState

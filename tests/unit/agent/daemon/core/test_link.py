@@ -9,7 +9,7 @@ from fog_agent.daemon.effects import ProbeLink, Say
 from fog_common.bus.base import LinkStats
 from fog_common.ids import COORDINATOR
 from fog_common.wire.control import messages
-from fog_common.wire.control.link import TransferState
+from fog_common.wire.control.link_report import TransferState
 from fog_common.wire.control.messages import Presence, Probe
 from support.agent_core import desired, fresh, wanted
 

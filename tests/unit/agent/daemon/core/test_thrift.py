@@ -14,7 +14,7 @@ from fog_agent.shared.policy import Policy
 from fog_agent.shared.traffic_budget import Date, MonthLimits
 from fog_common.bus.base import LinkStats
 from fog_common.files.store import stored_file
-from fog_common.wire.control.link import LinkReport, TransferState
+from fog_common.wire.control.link_report import LinkReport, TransferState
 from fog_common.wire.control.messages import DesiredJob, Heartbeat, HeartbeatDelta, Presence, TaskState
 from fog_common.wire.serving.deployment import Deployment, Export, Release, ServingState
 from support.agent_core import COORDINATOR, desired, fresh, heartbeat, kinds, ready, wanted

@@ -14,7 +14,7 @@ from fog_agent.commands.check import energy_source, sampled
 from fog_agent.daemon.node.gauges import Gauges
 from fog_agent.shared import hardware_probes
 from fog_agent.shared.config import AgentConfig
-from fog_common.energy.guarded import Guarded
+from fog_common.energy.guarded_reader import Guarded
 from fog_common.energy.ina3221 import Ina3221
 from fog_common.energy.meter import Meter
 from fog_common.energy.model import EnergyConfig

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fog_agent.daemon.node import providers
+from fog_agent.commands import provider_check
 from fog_agent.shared.config import load_config
 from fog_common.errors import ConfigError
 
@@ -30,12 +30,12 @@ def test_a_wrong_list_is_refused(tmp_path: Path, value: str, said: str):
 
 
 def test_check_fails_only_for_a_provider_that_the_file_names(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(providers, "run_module", lambda *_: (json.dumps({"tensorrt": "no libnvinfer", "cuda": ""}).encode(), ""))
-    assert providers.providers_text(None) == "cuda, cpu; tensorrt does not work: no libnvinfer"
+    monkeypatch.setattr(provider_check, "run_module", lambda *_: (json.dumps({"tensorrt": "no libnvinfer", "cuda": ""}).encode(), ""))
+    assert provider_check.providers_text(None) == "cuda, cpu; tensorrt does not work: no libnvinfer"
     with pytest.raises(ConfigError, match="providers: tensorrt does not work: no libnvinfer"):
-        providers.providers_text(["tensorrt", "cuda"])
+        provider_check.providers_text(["tensorrt", "cuda"])
 
 
 @pytest.mark.thorough
 def test_the_usual_build_has_only_the_cpu():
-    assert providers.providers_text(None).startswith("cpu; this build of ONNX Runtime has no accelerator")
+    assert provider_check.providers_text(None).startswith("cpu; this build of ONNX Runtime has no accelerator")

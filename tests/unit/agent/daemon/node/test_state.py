@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from fog_agent.daemon.node.state import StateDir
+from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.shared import hardware_probes
 from fog_common.compat.formats import FormatError
-from fog_common.telemetry.speed import Speed
+from fog_common.telemetry.node_speed import Speed
 
 FILES = ("incarnations.json", "submitted.json", "ports.json", "speed.json")
 

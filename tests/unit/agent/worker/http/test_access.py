@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from fog_agent.commands import check, install
-from fog_agent.daemon.node.state import StateDir
+from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.shared.config import AgentConfig, load_config
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.worker.http.frontend import HttpFrontend

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from fog_agent.worker.http.request import JSON_LENGTH, parse_request
 from fog_agent.worker.request_errors import HttpError
-from fog_common.runtime.requests import Offering
+from fog_common.runtime.serving_events import Offering
 from support.few import draws
 from support.mirror import INFER, body, fetch, mirror
 

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from fog_agent import app
 from fog_agent.shared.capture_config import CapturePolicy
+from fog_agent.shared.capture_store import expire_stores
 from fog_agent.shared.captured_rows import Feedback
-from fog_agent.worker.monitor.capture_store import expire_stores
 from fog_agent.worker.monitor.training_snapshot import frozen_copy
 from fog_agent.worker.request_errors import HttpError
 from fog_common.wire.serving.deployment import Deployment, Release
@@ -47,7 +47,7 @@ def label_all(node):
 
 
 def days_later(monkeypatch, days):
-    monkeypatch.setattr("fog_agent.worker.monitor.capture_store.time", SimpleNamespace(time=lambda: time.time() + days * 86_400))
+    monkeypatch.setattr("fog_agent.shared.capture_store.time", SimpleNamespace(time=lambda: time.time() + days * 86_400))
 
 
 def test_nothing_is_kept_without_consent(tmp_path):

@@ -6,10 +6,10 @@ from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable
 from typing import Final
 
+from fog_common.transfer.frame_sizes import window_frames
+from fog_common.transfer.number_sets import bits
 from fog_common.transfer.outgoing import Flow, LetterId, Parcel, Sending, Stream
-from fog_common.transfer.sizing import window_frames
-from fog_common.transfer.window import bits
-from fog_common.wire.planes import ByteUse
+from fog_common.wire.byte_counters import ByteUse
 
 PACE: Final = 0.75
 """Fraction of the peers that must keep up; at least one peer."""

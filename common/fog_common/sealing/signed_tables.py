@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import astuple, fields, replace
 
 from fog_common.errors import WireError
-from fog_common.identity.roles import Keys
+from fog_common.identity.interfaces import Keys
 from fog_common.wire.control.messages import DesiredJob
 from fog_common.wire.security.job_key import KeyGrant
 from fog_common.wire.serving.deployment import Deployment, Release

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
 
-from fog_agent.daemon.node.logfile import LogFile
+from fog_agent.daemon.node.worker_logs import LogFile
 from fog_agent.shared.state_files import encode_state, read_state
 from fog_common.compat.formats import FormatError
 from fog_common.errors import ConfigError, Refused
-from fog_common.system.disk import NO_ROOM, is_full
+from fog_common.system.disk_full import NO_ROOM, is_full
 from fog_common.system.durable_files import write_durably
 from fog_common.system.ports import free_port
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from fog_common.buffers import MOST_BYTES
 from fog_common.errors import ConfigError
-from fog_common.wire.planes import ByteUse
+from fog_common.wire.byte_counters import ByteUse
 
 ONE_TIME: Final = "~"
 """First character of a blob name other than a hash: the bytes are checked by the crc or seal of each chunk, not as a whole."""
@@ -56,7 +56,7 @@ class TransferLimits(Struct, frozen=True, kw_only=True):
     """Silence of a receiver after which the sender probes it; doubled up to stall_max_s while the silence lasts."""
     stall_max_s: float = 30.0
     idle_s: float = 600.0
-    """Time after which a letter without progress is forgotten. Its bytes are kept in case it comes again (fog_common.transfer.leftovers)."""
+    """Time after which a letter without progress is forgotten. Its bytes are kept in case it comes again (fog_common.transfer.resumable_blobs)."""
     seal_bytes: int = 0
     """Bytes that a seal adds to each frame beyond `chunk_bytes`. Not 0: frames have no crc."""
 

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from fog_common.files.sealed import PARCEL_BYTES
+from fog_common.files.sealed_chunks import PARCEL_BYTES
 from fog_common.files.store import stored_file
 from fog_common.ids import CLOUD_SITE
 from fog_common.transfer.blobs import MemoryBlobs

@@ -25,22 +25,22 @@ from typing import Any, Final, Protocol
 
 from msgspec import Struct
 
-from fog_agent.daemon.node.logfile import LINE_BYTES, LogFile
-from fog_agent.daemon.process.forked import Forked
+from fog_agent.daemon.node.worker_logs import LINE_BYTES, LogFile
 from fog_agent.daemon.supervised_job import exit_reason
 from fog_agent.daemon.supervisor import CANNOT_START
 from fog_agent.shared import pipe, withheld_errors
 from fog_agent.shared.config import AgentConfig
 from fog_agent.shared.error_filter import is_private
-from fog_agent.shared.frames import UNFIT, Assign, LinkTerms, State, Stop, Throttle, WorkerSetup
 from fog_agent.shared.hardware_probes import memory_bytes, on_sd_card
 from fog_agent.shared.http_config import HttpConfig
+from fog_agent.shared.pipe_frames import UNFIT, Assign, LinkTerms, State, Stop, Throttle, WorkerSetup
+from fog_agent.shared.spawner_connection import Forked
 from fog_common.bus.base import LinkStats
 from fog_common.disclosure import SEE_CHECK, without_values
 from fog_common.system.child_process import environment, resident_bytes
+from fog_common.system.die_with_parent import tethered
 from fog_common.system.logs import without_stamp
-from fog_common.system.tether import tethered
-from fog_common.wire.control.link import TransferState
+from fog_common.wire.control.link_report import TransferState
 from fog_common.wire.control.messages import DesiredJob, WorkerState
 from fog_common.wire.text import printable
 
@@ -75,7 +75,7 @@ class WarmSpawner:
 
     def _run(self, path: str) -> int:
         """Run one spawner to its end; returns its exit code."""
-        command = tethered(sys.executable, "-m", "fog_agent.daemon.process.spawner", "--socket", path)
+        command = tethered(sys.executable, "-m", "fog_agent.worker.spawner", "--socket", path)
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment(), start_new_session=True) as process:
             for line in process.stdout or ():
                 if line == b"ready\n":

@@ -8,7 +8,7 @@ import sys
 from fog_agent.daemon.supervised_job import exit_reason
 from fog_common.disclosure import Problem, public
 from fog_common.system.child_process import environment
-from fog_common.system.tether import tethered
+from fog_common.system.die_with_parent import tethered
 
 
 def run_module(module: str, *arguments: str, given: bytes = b"") -> tuple[bytes, Problem]:

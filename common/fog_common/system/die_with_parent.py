@@ -1,6 +1,6 @@
 """Ties a child's life to its parent's: the kernel kills the child when the thread that started it is gone (Linux).
 
-    python -m fog_common.system.tether PARENT_PID COMMAND…
+    python -m fog_common.system.die_with_parent PARENT_PID COMMAND…
 
 The tether is a program of its own instead of a `preexec_fn`, because no code may run between fork and exec in a process with threads.
 On other systems it only runs the command, and the end of a worker's socket ends the worker.

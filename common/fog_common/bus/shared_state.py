@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from fog_common.bus.base import BusEvent, OnEvent
-from fog_common.bus.meter import LinkMeter
-from fog_common.bus.sendqueue import Queued, SendQueue
+from fog_common.bus.link_meter import LinkMeter
+from fog_common.bus.send_queue import Queued, SendQueue
 from fog_common.bus.subscriptions import Change
 from fog_common.bus.throttle import Throttle
 from fog_common.errors import TooLarge

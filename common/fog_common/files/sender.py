@@ -10,8 +10,8 @@ from collections.abc import Callable, Hashable
 from typing import Final
 
 from fog_common.errors import WireError
-from fog_common.files.piece import OutgoingPiece, next_serial
-from fog_common.files.sealed import PieceSeal
+from fog_common.files.chunk_transfer import OutgoingPiece, next_serial
+from fog_common.files.sealed_chunks import PieceSeal
 from fog_common.wire.files import chunks
 from fog_common.wire.files.chunks import NoPiece, PieceLack, PieceQuery
 

@@ -13,7 +13,7 @@ from fog_learning.serving.inference.messages import InferTensors
 from fog_learning.serving.inference.session import ModelSession
 
 if TYPE_CHECKING:
-    from fog_agent.worker.monitor.capture_store import CaptureStore
+    from fog_agent.shared.capture_store import CaptureStore
 
 
 class LabelComparison:

@@ -13,7 +13,7 @@ from fog_common.bus.base import BrokerConfig, LinkStats
 from fog_common.energy.model import EnergyConfig, PowerModel
 from fog_common.identity.config import IdentityConfig
 from fog_common.privacy.budget import PrivacyBudget
-from fog_common.wire.control.link import TransferState
+from fog_common.wire.control.link_report import TransferState
 from fog_common.wire.control.messages import DesiredJob, WorkerState
 from fog_common.wire.data.consent import RowPolicies, Statistic
 

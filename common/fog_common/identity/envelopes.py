@@ -8,7 +8,7 @@ import msgspec
 from blake3 import blake3
 
 from fog_common.errors import WireError
-from fog_common.identity.roles import Holder, HolderKind, Keys
+from fog_common.identity.interfaces import Holder, HolderKind, Keys
 from fog_common.wire.security.signatures import SealedParcel
 
 WRAP_BYTES: Final = 49

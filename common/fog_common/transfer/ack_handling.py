@@ -7,10 +7,10 @@ import math
 from fog_common.errors import WireError
 from fog_common.transfer import frames
 from fog_common.transfer.frames import Ack, BlobState, LetterState
-from fog_common.transfer.letters import STALE_VIEW, Acked, LetterRefused
+from fog_common.transfer.messages import STALE_VIEW, Acked, LetterRefused
+from fog_common.transfer.number_sets import mask_of
 from fog_common.transfer.outbox import Outbox
 from fog_common.transfer.outgoing import Flow, PeerLine, Sending
-from fog_common.transfer.window import mask_of
 
 
 def apply(outbox: Outbox, now: float, line: PeerLine, ack: Ack) -> None:

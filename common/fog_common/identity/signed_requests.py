@@ -7,8 +7,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.errors import WireError
-from fog_common.identity.parcels import packed, unpacked
-from fog_common.identity.roles import Holder, Keys
+from fog_common.identity.envelopes import packed, unpacked
+from fog_common.identity.interfaces import Holder, Keys
 from fog_common.ids import COORDINATOR
 from fog_common.wire.control.messages import Reply, Request
 from fog_common.wire.security.signatures import CoordinatorStamp, RequestProof, SealedParcel

@@ -1,9 +1,9 @@
 """Forks workers from one process that has imported torch already: 16 of them in 0.3 s instead of 17 s, at a fraction of the memory.
 
-    python -m fog_agent.daemon.process.spawner --socket PATH        (prints `ready`; ends, with its workers, when its standard input closes)
+    python -m fog_agent.worker.spawner --socket PATH        (prints `ready`; ends, with its workers, when its standard input closes)
 
 A spawner serves one agent (`warm_spawner: true`), or several on one machine, as in a demo (`spawner: PATH`). It stays single-threaded,
-because a fork inherits the locks of other threads for ever. The protocol is in fog_agent.daemon.process.forked.
+because a fork inherits the locks of other threads for ever. The protocol is in fog_agent.shared.spawner_connection.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from fog_agent.daemon.process.forked import ANSWER, REQUEST, address
-from fog_common.system.tether import die_with_parent, go_first
+from fog_agent.shared.spawner_connection import ANSWER, REQUEST, address
+from fog_common.system.die_with_parent import die_with_parent, go_first
 
 
 class Spawner:
@@ -198,7 +198,7 @@ def _work(fd: int) -> int:
 
 
 def main(argv: list[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="python -m fog_agent.daemon.process.spawner", description="Forks workers for the agents of one machine.")
+    parser = argparse.ArgumentParser(prog="python -m fog_agent.worker.spawner", description="Forks workers for the agents of one machine.")
     parser.add_argument("--socket", required=True, type=Path, help="Unix socket to listen on")
     arguments: Any = parser.parse_args(argv)
     spawner = Spawner(str(arguments.socket), _work, sys.stdin.fileno())  # it listens already: an early client waits in the backlog

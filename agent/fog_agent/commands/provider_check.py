@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from fog_agent.daemon.node.short_child import run_module
+from fog_agent.daemon.node.run_in_child import run_module
 from fog_common.errors import ConfigError
 
 ADVICE = "see `fogctl docs serve`"

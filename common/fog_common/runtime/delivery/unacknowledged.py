@@ -10,10 +10,10 @@ import msgspec
 from msgspec.structs import astuple
 
 from fog_common.errors import FogError
-from fog_common.runtime.checkpoints.personalised_models import Handing
 from fog_common.runtime.checkpoints.record import Codebook
 from fog_common.runtime.effects import HOST, HostMessage, Replica
 from fog_common.runtime.machine import Blob, Carrying, Cast, Catching, Frequent, Send
+from fog_common.runtime.personalised_models import Handing
 from fog_common.runtime.ref_traversal import refs_in
 from fog_common.telemetry.metrics import ACK_SUM, ack_counter
 from fog_common.transfer.endpoint import Address, BlobMeta, Content, Endpoint

@@ -9,10 +9,10 @@ from typing import Final
 import msgspec
 
 from fog_common.errors import WireError
-from fog_common.files.check import STEP_BYTES
+from fog_common.files.digest_check import STEP_BYTES
 from fog_common.files.store import FileStore, partial_name, unwritable
-from fog_common.identity.parcels import WRAP_BYTES, packed, unpacked
-from fog_common.identity.roles import Holder, HolderKind, Keys
+from fog_common.identity.envelopes import WRAP_BYTES, packed, unpacked
+from fog_common.identity.interfaces import Holder, HolderKind, Keys
 from fog_common.ids import COORDINATOR
 from fog_common.wire.security.signatures import SealedParcel
 

@@ -12,13 +12,13 @@ from typing import Any
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_agent.shared.frames import UNFIT, WorkerSetup
+from fog_agent.shared.pipe_frames import UNFIT, WorkerSetup
 from fog_agent.shared.policy import roles_on
 from fog_agent.worker.hosting import slots_of
 from fog_common.disclosure import as_problem
 from fog_common.errors import Refused
 from fog_common.files.folder import FileFolder
-from fog_common.files.project import unpack
+from fog_common.files.project_archive import unpack
 from fog_common.wire.control.messages import DesiredJob, TaskState, WorkerState
 from fog_common.wire.control.peers import groups_on
 from fog_common.wire.files.modules import pinned_modules

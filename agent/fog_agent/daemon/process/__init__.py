@@ -1,1 +1,0 @@
-"""Starting and stopping worker processes. Read `workers.py` first."""
