@@ -1,4 +1,7 @@
-"""The agent of a node: its daemon and its workers. Start with app.py."""
+"""The agent of a node: two programs, `daemon/` and `worker/`, which import each other nowhere and have `shared/` in common.
+
+Read `app.py` first: it is the command `fog-agent`.
+"""
 
 from fog_common.compat import deprecation
 

@@ -1,4 +1,7 @@
-"""TODO"""
+"""The daemon: it announces its node, sends heartbeats, and starts and watches workers. It imports neither numpy nor torch.
+
+Read `core.py` first, which decides. `service.py` runs it live.
+"""
 
 from typing import TYPE_CHECKING
 

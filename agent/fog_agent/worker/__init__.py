@@ -1,4 +1,4 @@
-"""The worker process, which runs the tasks of one job on one node. Start with core.py; threads.py runs it."""
+"""The worker process, which runs the tasks of one job on one node. Read `core.py` first, which decides. `threads.py` runs it live."""
 
 from typing import TYPE_CHECKING
 

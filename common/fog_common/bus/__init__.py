@@ -1,1 +1,1 @@
-"""The connection to the MQTT broker. Read `base.py` first."""
+"""The connection to the MQTT broker. Read `base.py` first for the interface, then `mqtt.py`."""

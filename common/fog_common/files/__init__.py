@@ -1,1 +1,1 @@
-"""Files that travel between the coordinator and nodes. Read `fetch.py` first."""
+"""Stored files, such as models and projects, and their download in chunks. Read `store.py` first, then `fetch.py`."""

@@ -1,1 +1,1 @@
-"""Certificates, signed requests and the roles of operators. Read `authority.py` first."""
+"""Certificates and keys: the fleet's CA, enrolment tokens, signed requests and encrypted envelopes. Read `interfaces.py` first."""

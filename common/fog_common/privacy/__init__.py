@@ -1,1 +1,1 @@
-"""The accounts of differential privacy, for the daemon and its workers. Read `ledger` first: `accountant` sums it up, and `budget` limits it."""
+"""The accounting of differential privacy. Read `ledger.py` first: `accountant.py` sums a ledger up, and `budget.py` limits it."""

@@ -1,1 +1,1 @@
-"""Sealing: what only the members of a job can read or alter (docs/how-to/tls.md)."""
+"""End-to-end encryption of a job, so that only its members can read or alter its messages (docs/how-to/tls.md). Read `sealer.py` first."""

@@ -1,1 +1,1 @@
-"""What all programs share: logs, exit codes and systemd. Read `envelope.py` first."""
+"""Small tools for the operating system: files, child processes, memory, logs and systemd. Each file stands alone, so read the one you need."""

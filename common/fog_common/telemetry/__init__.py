@@ -1,1 +1,1 @@
-"""Metrics and their pages for Prometheus. Read `metrics.py` first."""
+"""Metrics, and their export to Prometheus. Read `metrics.py` first."""

@@ -1,1 +1,1 @@
-"""Transfer of messages and blobs between hosts: sans-IO. See endpoint.py for the interface."""
+"""Reliable transfer of messages and blobs between hosts: chunks, acknowledgements and retries, without I/O. Read `endpoint.py` first."""

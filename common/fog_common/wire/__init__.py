@@ -1,1 +1,1 @@
-"""The messages on the broker and their topics. Read `messages.py` first."""
+"""The types of all that travels over the broker, and its topics. Read `topics.py` first, then `control/messages.py`."""

@@ -1,1 +1,1 @@
-"""The node's keys and certificate: enrolment and renewal. Read `join.py` first."""
+"""The renewal of the node's certificate. Read `renewer.py` first."""

@@ -1,1 +1,1 @@
-"""The machine on which the agent runs, and the agent's state on its disk. Read `state.py` first."""
+"""What the daemon reads and writes on its machine: the state folder, logs, sensors and data sets. Read `state_folder.py` first."""

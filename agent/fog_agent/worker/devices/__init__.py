@@ -1,1 +1,1 @@
-"""Requests of devices that run no agent. Read `door.py` first."""
+"""Inference requests over MQTT, from devices that run no agent. Read `gateway.py` first."""

@@ -1,4 +1,4 @@
-"""TODO"""
+"""What a task stores: its checkpoints, the messages and closed rounds in them, and its log. Read `record.py` first."""
 
 from typing import TYPE_CHECKING
 

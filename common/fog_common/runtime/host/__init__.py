@@ -1,4 +1,4 @@
-"""TODO"""
+"""The host, which runs the tasks of one job on one node and carries out their commands. Read `host.py` first."""
 
 from typing import TYPE_CHECKING
 

@@ -1,1 +1,1 @@
-"""The requests of operators and their replies. Read `verbs.py` first."""
+"""The requests of operators, and the coordinator's replies by subject. Read `requests.py` first."""

@@ -1,1 +1,1 @@
-"""TODO"""
+"""Enrolment, job keys, signatures and privacy reports as they travel. Read `enrolment.py` first."""

@@ -1,4 +1,4 @@
-"""TODO"""
+"""What a node is told to serve, and what it reports of that. Read `deployment.py` first."""
 
 from typing import TYPE_CHECKING
 
