@@ -17,7 +17,7 @@ from fog_learning.core.arrays import Array
 from fog_learning.core.costs.cut_codecs import CutCodec, cut_name
 from fog_learning.data import load_dataset
 from fog_learning.job.compression import CodecChoice
-from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.export.trial_run import TrialSession
 from fog_learning.serving.inference.segments import packed, unpacked
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS

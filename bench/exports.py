@@ -29,7 +29,7 @@ from fog_learning.core.job_reader import load_job
 from fog_learning.data import load_dataset
 from fog_learning.job.sections import job_spec
 from fog_learning.serving.export.source import export_source
-from fog_learning.serving.onnx_backend import runtime_session
+from fog_learning.serving.inference.onnx_sessions import runtime_session
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation

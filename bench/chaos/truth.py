@@ -13,9 +13,9 @@ from blake3 import blake3
 
 from fog_common.runtime.machine import RoundRecord
 from fog_lab.campaigns.oracles import unlike_one_process
-from fog_lab.testbed.standins.integers import SIZE, StandinBackend, Value, examples, gain
 from fog_learning.core.job_reader import job_from
 from fog_sim.local import run_local
+from fog_sim.standins.integers import SIZE, StandinBackend, Value, examples, gain
 
 Tree = tuple["int | Tree", ...]
 """Slots, and clusters whose mean is taken before that of the whole."""

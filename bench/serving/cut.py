@@ -26,7 +26,7 @@ from fog_common.bus.mqtt import MqttBus
 from fog_common.bus.packets import publish_head
 from fog_common.wire import topics
 from fog_learning.serving.export.source import export_source
-from fog_learning.serving.inference.cutting import row_bytes
+from fog_learning.serving.inference.split_settings import row_bytes
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 

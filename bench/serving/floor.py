@@ -20,7 +20,7 @@ from fog_agent.worker.threads import keep_freed_memory
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.checks import request_problem
 from fog_learning.serving.inference.messages import InferAnswer, InferRequest, InferTensor
-from fog_learning.serving.onnx_backend import runtime_session
+from fog_learning.serving.inference.onnx_sessions import runtime_session
 
 
 class Batcher:

@@ -18,7 +18,7 @@ from PIL import Image, ImageOps
 
 from bench.lazy_data import photo
 from bench.serving.memory import serving
-from fog_learning.serving.onnx_backend import runtime_session
+from fog_learning.serving.inference.onnx_sessions import runtime_session
 
 TURNS, REQUESTS = 9, 8
 

@@ -23,7 +23,7 @@ from fog_learning.core.arrays import Arrays
 from fog_learning.models import resolve_model
 from fog_learning.models.initial_weights import first_weights
 from fog_learning.serving.export.source import export_source
-from fog_learning.serving.onnx_backend import runtime_session
+from fog_learning.serving.inference.onnx_sessions import runtime_session
 from foglearn.client import Client
 from foglearn.files import upload
 from foglearn.fleet.local_fleet import LocalFleet

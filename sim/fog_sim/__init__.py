@@ -1,4 +1,4 @@
-"""The simulator, its fault campaigns and experiments. Start with world.py."""
+"""The simulator: the real coordinator, agents and workers on modelled machines and links, in virtual time. Read `world.py` first."""
 
 from fog_common.compat import deprecation
 

@@ -167,7 +167,7 @@ def standin_backend(job: JobFile, slots: dict[str, int], roster_size: int, **opt
     """Ops on exact integers instead of tensors, for fault schedules. options: of StandinBackend."""
     if method_of(job).serves:
         return open_backend("standin_sessions", job, slots, roster_size), nominal_costs(job, 0)
-    from fog_lab.testbed.standins.integers import StandinBackend
+    from fog_sim.standins.integers import StandinBackend
 
     backend = StandinBackend(job, slots, roster_size, **options)
     return backend, nominal_costs(job, backend.size)
@@ -175,6 +175,6 @@ def standin_backend(job: JobFile, slots: dict[str, int], roster_size: int, **opt
 
 def shares_backend(job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, Costs]:
     """Ops on shares of slots instead of tensors, so that the final weights tell the slots in them."""
-    from fog_lab.testbed.standins.shares import SharesBackend
+    from fog_sim.standins.shares import SharesBackend
 
     return SharesBackend(job, slots, roster_size), nominal_costs(job, 256)

@@ -10,9 +10,9 @@ import pytest
 
 from e2e.conftest import Fleet
 from fog_lab.campaigns.buffered import miscounted
-from fog_lab.testbed.standins.integers import StandinBackend
 from fog_learning.core.job_reader import job_from
 from fog_sim.replay import replay
+from fog_sim.standins.integers import StandinBackend
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE
 from foglearn.following import whole_status

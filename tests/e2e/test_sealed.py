@@ -16,7 +16,7 @@ from fog_common.files.folder import FileFolder
 from fog_common.wire import topics
 from fog_common.wire.api.requests import FetchResult, PushModel, ReadPush
 from fog_learning.serving.export.source import export_source
-from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.export.trial_run import TrialSession
 from foglearn.client import Client
 from foglearn.files import upload
 from foglearn.fleet.broker import find_mosquitto

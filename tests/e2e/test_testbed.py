@@ -6,9 +6,9 @@ import pytest
 
 pytest.importorskip("onnxruntime")
 
+from fog_lab.papers.inference.split_fleet import on_this_machine
 from fog_lab.papers.inference.split_runs import in_turns
 from fog_lab.papers.inference.split_setting import CLOUD, LINKS, WAN, ServedWay
-from fog_lab.testbed.split_fleet import on_this_machine
 
 
 @pytest.mark.slow

@@ -61,7 +61,7 @@ def loaded(*names):
     print(*(name for name in names if name in sys.modules), sep=",")
 
 def opened(name, **more):
-    loaded("torch", "numpy", "fog_lab.testbed.standins.integers", "fog_lab.testbed.standins.shares")
+    loaded("torch", "numpy", "fog_sim.standins.integers", "fog_sim.standins.shares")
     return open_backend(name, JobFile("j", {"name": "fedavg"}, {"name": "cnn"}), {"t": 0}, 4, **more)
 
 opened("standin")
@@ -76,7 +76,7 @@ backend.run("evaluate", "s", backend.run("mean", "s", {"sum": total}, {})[0], {}
 loaded("sympy", "torch._dynamo", "sklearn", "scipy", "pandas")
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    standin, shares = "fog_lab.testbed.standins.integers", "fog_lab.testbed.standins.shares"
+    standin, shares = "fog_sim.standins.integers", "fog_sim.standins.shares"
     assert done.stdout.splitlines() == ["", standin, f"{standin},{shares}", "torch,numpy", ""], done.stderr
     assert done.stderr == ""
 
@@ -92,8 +92,8 @@ def test_the_worker_needs_neither_torch_nor_onnx_and_turns_the_runtimes_telemetr
 
 def test_tables_import_neither_numpy_nor_torch():
     code = (
-        "import sys, fog_learning.data.tables.reader, fog_learning.models, fog_learning.data, fog_learning.data.splits.partition, fog_learning.core.op_table\n"
-        "import fog_lab.testbed.standins.integers\n"
+        "import sys, fog_learning.data.tables.reader, fog_learning.models, fog_learning.data, fog_learning.data.partition, fog_learning.core.op_table\n"
+        "import fog_sim.standins.integers\n"
         "fog_learning.models.resolve_model({'name': 'vgg16'}, (3, 32, 32), 10)\n"
         "print(*(m for m in ('numpy', 'torch', 'sklearn', 'PIL', 'pyarrow', 'python_calamine') if m in sys.modules))"
     )

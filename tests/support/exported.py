@@ -13,7 +13,7 @@ from fog_learning.models import resolve_model
 from fog_learning.models.initial_weights import first_weights
 from fog_learning.serving.export.files import ExportFiles
 from fog_learning.serving.export.source import export_source
-from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.export.trial_run import TrialSession
 
 
 def with_card(weights: dict[str, Any], card: ModelCard) -> bytes:

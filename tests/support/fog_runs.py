@@ -17,8 +17,8 @@ from fog_common.runtime.machine import (
     Save,
 )
 from fog_common.wire.facts import NodeLink
-from fog_lab.testbed.standins.shares_ops import OPS, SLOTS, examples, gain, shares
 from fog_learning.job.sections import JobFile, Stragglers, Train
+from fog_sim.standins.shares_ops import OPS, SLOTS, examples, gain, shares
 from support.schedules import Faults, Schedule, Seat
 from support.trees import star
 

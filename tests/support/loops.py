@@ -16,8 +16,8 @@ from fog_common.wire.serving.deployment import ServingState
 from fog_common.wire.serving.monitoring import CaptureState, DriftState, LabelCounts, MonitorState
 from fog_coordinator.registry import registrar
 from fog_learning.job.drift_settings import Drift
-from fog_learning.serving.inference.answered import AnsweredSample
 from fog_learning.serving.inference.arrays import array_tensor
+from fog_learning.serving.inference.request_sample import AnsweredSample
 from support.operated import spec
 from support.serving import SIGNATURE, ServingWorld, standin_version
 

@@ -13,7 +13,7 @@ from fog_common.wire.serving.deployment import EarlyExit, Release
 from fog_learning.serving.export.files import model_files
 from fog_learning.serving.export.precision import with_float16, with_int8
 from fog_learning.serving.export.result import result_model
-from fog_learning.serving.session_backend import SessionBackend
+from fog_learning.serving.runtime.backend import SessionBackend
 from support.exported import small_result
 
 SHAPE: Final = (1, 8, 8)

@@ -28,7 +28,7 @@ def serving_job(model: str = "m", name: str = "s", **sections: Any) -> dict[str,
 def standin_version(
     content: bytes, name: str = "m", signature: Signature = SIGNATURE, memory_bytes: int = 0, memory: Any = UNSET, **fields: Any
 ) -> ModelVersion:
-    """content: see fog_lab.testbed.standins.sessions."""
+    """content: see fog_sim.standins.sessions."""
     file = stored_file(content)
     return ModelVersion(
         name=name, source=file, format="onnx", exports={"float32": Export("float32", file, signature, memory_bytes, memory=memory)}, **fields

@@ -9,7 +9,7 @@ import numpy as np
 
 from fog_common.wire.api.serving import CutShown
 from fog_learning.serving.export.files import ExportFiles
-from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.export.trial_run import TrialSession
 from fog_learning.serving.inference.messages import InferAnswer, InferReply, InferRequest, InferTensor
 from fog_sim.costs import torch_backend
 from fog_sim.links import Fleet, LinkModel, NodeModel, Station

@@ -71,7 +71,7 @@ from fog_common.wire.serving.deployment import Deployment
 from fog_learning.core.backend import Backend
 from fog_learning.core.registry import plan_of
 from fog_learning.serving.inference.messages import InferReply, InferRequest
-from fog_learning.training.pacing import Pacer
+from fog_learning.training.throttling import Pacer
 
 if TYPE_CHECKING:
     from fog_agent.worker.http.frontend import HttpFrontend

@@ -137,7 +137,7 @@ class ShiftScenario:
         return float((self.scores(version, shifted(self.data.test_x, right, down)).argmax(1) == self.data.test_y).mean())
 
     def scores(self, version: int, images: Array) -> Array:
-        from fog_learning.serving.onnx_backend import runtime_session
+        from fog_learning.serving.inference.onnx_sessions import runtime_session
 
         file = self.client.ask(ReadModel(f"{self.model}:{version}")).version.exports["float32"].whole
         fetch_into(self.client, file.digest, store := MemoryFiles())

@@ -21,7 +21,7 @@ from fog_coordinator.planning.cost import links_of, transfer_s, value
 from fog_learning.job.node_profile import Place
 from fog_learning.job.objectives import Cost
 from fog_learning.job.sections import Placing
-from fog_learning.serving.inference.cutting import Coding, CutKeys, block_flops, blocks_bytes, coding_before, row_bytes, tensor_before
+from fog_learning.serving.inference.split_settings import Coding, CutKeys, block_flops, blocks_bytes, coding_before, row_bytes, tensor_before
 
 ENVELOPE_BYTES: Final = 266
 """Of a message beside its rows, with its acknowledgement: half of `cut_bytes` of `python -m bench --only cut`, without the scores."""

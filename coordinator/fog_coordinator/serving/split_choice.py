@@ -29,7 +29,7 @@ from fog_coordinator.state.serving.served import ServedVersion
 from fog_coordinator.state.serving.splits import MOST_OLDER, CutChoice, EntryCuts, HelperFailure
 from fog_learning.job.node_profile import Place
 from fog_learning.job.sections import Placing
-from fog_learning.serving.inference.cutting import AUTO
+from fog_learning.serving.inference.split_settings import AUTO
 
 MEASURE_S: Final = 60.0
 """Longest wait of a first chain for measurements."""

@@ -11,7 +11,7 @@ from fog_coordinator.state.serving.splits import Cutting
 from fog_learning.core.registry import plan_of
 from fog_learning.job.sections import JobFile
 from fog_learning.serving.exits.choice import chosen_exits
-from fog_learning.serving.inference.cutting import CutKeys
+from fog_learning.serving.inference.split_settings import CutKeys
 
 
 def restore_scales(serving: Serving | None, models: ModelRegistry) -> None:

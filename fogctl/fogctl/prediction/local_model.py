@@ -27,8 +27,8 @@ class LocalModel:
     """Answers as an InferenceClient does, from a session in this process."""
 
     def __init__(self, name: str, files: ExportFiles) -> None:
+        from fog_learning.serving.inference.onnx_sessions import CpuGraph, runtime_session
         from fog_learning.serving.inference.session import ModelSession
-        from fog_learning.serving.onnx_backend import CpuGraph, runtime_session
 
         self.route, self.signature, self.notes = _Route(name), files.export.signature, files.export.notes or ()
         if self.signature.text:
@@ -40,7 +40,7 @@ class LocalModel:
 
     def infer(self, inputs: Sequence[InferTensor], id: str = "", deadline_s: float = 0.0, version: int = 0) -> tuple[str, InferAnswer]:
         """Raises ConfigError for inputs that the model does not take, and JobFailed if it fails on them."""
-        from fog_learning.serving.inference.computing import computed
+        from fog_learning.serving.runtime.model_ops import computed
 
         if problem := request_problem(InferRequest(tuple(inputs)), self.signature):
             raise ConfigError(problem)

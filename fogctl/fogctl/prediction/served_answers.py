@@ -22,12 +22,24 @@ from fog_learning.serving.inference.checks import HOW_TO_DECLARE, is_media, requ
 from fog_learning.serving.inference.messages import InferRequest, unpacked_bytes, unpacked_texts
 from fogctl.prediction.media_rows import asked_media
 from fogctl.prediction.raw_rows import rows_by_input, served_rows, takes_raw_rows
-from fogctl.prediction.request_rows import WHOLE, anomaly_answers, fitting_rows, posted_request, row_answers, source_files
+from fogctl.prediction.request_rows import WHOLE, anomaly_answers, fitting_rows, posted_request, row_answers, source_files, table_format, with_input
 from fogctl.prediction.sound_rows import SOUND_SUFFIXES, asked_sounds
+from foglearn.client import Client
+from foglearn.inference import InferenceClient
 from foglearn.prediction import ServedModel, cast, predict
 
 if TYPE_CHECKING:
     Array = np.ndarray[Any, Any]
+
+
+def ask_served(client: Client, model: str, files: Sequence[str], node: str, id: str, deadline_s: float, format: Sequence[str] = ()) -> dict[str, Any]:
+    """Ask a served model about the rows of these files, and return the data of `fogctl infer --json`."""
+    served = InferenceClient(client, model, node=node)
+    if served.signature.own_scale and not node:
+        raise ConfigError(
+            f"{model} scales its inputs differently on each node (data.scale: per_node); pass --node to name the node that these samples come from"
+        )
+    return with_input(files, lambda words: served_answers(served, words, id, deadline_s, table_format(format)), served.signature.text or None)
 
 
 def served_answers(model: ServedModel, words: Sequence[str], id: str, deadline_s: float, format: TableFormat = TableFormat()) -> dict[str, Any]:

@@ -18,11 +18,11 @@ from fog_common.wire.serving.deployment import Precision
 from fogctl.completion import model_names
 from fogctl.jobfile import SetOption
 from fogctl.mended_learner import mended_learner
+from fogctl.serving_job import with_selection
 from fogctl.session import Session
 from fogctl.show.output import write_note
 from fogctl.verbs.jobs import AtMost
 from fogctl.verbs.key import KeyOption
-from fogctl.verbs.serving import with_selection
 
 if TYPE_CHECKING:
     from foglearn.client import Client

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -14,7 +13,7 @@ from fogctl.show.answers import answer_lines
 from fogctl.verbs.predict import FormatOption
 
 if TYPE_CHECKING:
-    from foglearn.client import Client
+    pass
 
 ID_LENGTH: Final = 100
 
@@ -51,22 +50,10 @@ def infer(
         raise ConfigError(f"--id: expected at most {ID_LENGTH} printable characters")
     if find_spec("numpy") is None:
         raise ConfigError("reading samples needs numpy, and for images pillow: pip install numpy pillow")
+    from fogctl.prediction.served_answers import ask_served
+
     with session.client() as client:
         found = ask_served(client, model, files, node, id, deadline or session.timeout, format or ())
     for note in found["notes"]:
         session.out.note(note)
     session.out.result(found, [*answer_lines(found), f"answered by {found['model']}:{found['version']} on {', '.join(found['nodes'])}"])
-
-
-def ask_served(client: Client, model: str, files: Sequence[str], node: str, id: str, deadline_s: float, format: Sequence[str] = ()) -> dict[str, Any]:
-    """The data of --json. Needs numpy."""
-    from fogctl.prediction.request_rows import table_format, with_input
-    from fogctl.prediction.served_answers import served_answers
-    from foglearn.inference import InferenceClient
-
-    served = InferenceClient(client, model, node=node)
-    if served.signature.own_scale and not node:
-        raise ConfigError(
-            f"{model} scales its inputs differently on each node (data.scale: per_node); pass --node to name the node that these samples come from"
-        )
-    return with_input(files, lambda words: served_answers(served, words, id, deadline_s, table_format(format)), served.signature.text or None)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import tempfile
 import time
-from contextlib import AbstractContextManager, closing, nullcontext
+from contextlib import closing, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -23,7 +23,6 @@ from fogctl.stopping import stoppable
 
 if TYPE_CHECKING:
     from fog_lab.papers import Experiment, ExperimentSettings, Outcome
-    from fog_lab.papers.inference.split_setting import Testbed
     from fog_sim.runs.progress import RunsProgress
 
 app = typer.Typer(no_args_is_help=True, help="Reproduce the experiments of the papers, and compare the results with theirs.")
@@ -78,12 +77,10 @@ def run(
     from fog_lab.papers import ExperimentSettings, data_places, experiment
     from fog_sim.runs.pool import RunPool
     from fog_sim.runs.runner import Runner
-    from fog_sim.runs.store import RunStore, cache_folder
+    from fog_sim.runs.store import PACKAGES, RunStore, cache_folder, package_folders
 
     chosen = [experiment(name) for name in names]
     settings = ExperimentSettings(quick=quick, seeds=seeds, say=session.out.note, live=partial(_on_a_fleet, session) if live else None)
-    if live:
-        settings = replace(settings, testbed=_testbed)
     for one in chosen:
         one.check(settings)
     if gif:
@@ -92,7 +89,7 @@ def run(
     typed = " ".join(["fogctl paper run", *names, *(flag for flag, given in flags.items() if given)])
     folder = out or cache_folder("paper")
     try:
-        store = RunStore(folder / ".runs", data_places(settings.env))
+        store = RunStore(folder / ".runs", data_places(settings.env), package_folders((*PACKAGES, "fog_lab")))
     except OSError as error:
         raise ConfigError(f"results cannot be kept in {folder}: {error.strerror}; name another folder with --out") from None
     reports: list[dict[str, Any]] = []
@@ -170,13 +167,6 @@ def _report(session: Session, one: Experiment, outcome: Outcome, data: dict[str,
             data["no_plots"] = why
             session.out.note(why)
     return lines
-
-
-def _testbed(model: str) -> AbstractContextManager[Testbed]:
-    """Imports onnxruntime only for an experiment that serves."""
-    from fog_lab.testbed.split_fleet import on_this_machine
-
-    return on_this_machine(model)
 
 
 def _on_a_fleet(session: Session, spec: dict[str, Any], agents: int, sites: int) -> dict[str, Any]:

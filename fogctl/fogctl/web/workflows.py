@@ -22,8 +22,7 @@ from fog_common.wire.types import Hash
 from fog_learning.core.job_checks.unused_keys import warnings_in
 from fog_learning.core.job_reader import job_in
 from fog_learning.job.sections import job_spec
-from fogctl.verbs.infer import ask_served
-from fogctl.verbs.serving import serving_spec
+from fogctl.serving_job import serving_spec
 from fogctl.web.gateway import Gateway
 from foglearn import files, submission
 from foglearn.exporting import ensure_export
@@ -139,6 +138,8 @@ def infer(call: Call, asked: Samples) -> dict[str, Any]:
         raise ConfigError("name: expected the name of a file, without its folder")
     if find_spec("numpy") is None:
         raise ConfigError("reading samples needs more packages where `fogctl ui` runs: pip install 'foglearn[serve]'")
+    from fogctl.prediction.served_answers import ask_served
+
     file, folder = call.upload.rename(call.folder / asked.name), f"{call.folder}/"
     with call.gateway.client() as client:
         try:

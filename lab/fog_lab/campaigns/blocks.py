@@ -1,4 +1,4 @@
-"""Versions of a stand-in model of four blocks with two side heads, and the right answer to a row (fog_lab.testbed.standins.sessions)."""
+"""Versions of a stand-in model of four blocks with two side heads, and the right answer to a row (fog_sim.standins.sessions)."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import numpy as np
 
 from fog_common.files.store import stored_file
 from fog_common.wire.serving.deployment import Border, ExitCounts, ExitHead, ExitTable, Export, Signature, TensorSpec
-from fog_lab.testbed.standins.sessions import standin_outputs
 from fog_learning.serving.exits.choice import exit_sets
 from fog_learning.serving.exits.confidence import confidence
 from fog_learning.serving.inference.messages import InferTensor
+from fog_sim.standins.sessions import standin_outputs
 
 INPUT: Final = TensorSpec("input", "FP32", (-1, 64))
 OUTPUT: Final = TensorSpec("output", "FP32", (-1, 3))

@@ -8,7 +8,6 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from fog_lab.campaigns.oracles import Verdict
-from fog_lab.testbed.standins.integers import StandinBackend, examples
 from fog_learning.compression.ops import REST, decoded
 from fog_learning.compression.vectors import VectorForm
 from fog_learning.core.array_backend import run_plain
@@ -16,6 +15,7 @@ from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.registry import method_of
 from fog_learning.job.sections import Asynchrony, JobFile
 from fog_sim.replay import replay
+from fog_sim.standins.integers import StandinBackend, examples
 
 VALUES: Final = 256
 TOLERANCE: Final = 1e-6

@@ -10,9 +10,9 @@ from math import floor
 from typing import Final
 
 from fog_common.wire.serving.deployment import Signature, TensorSpec
-from fog_lab.testbed.standins.sessions import standin_outputs
 from fog_learning.serving.inference.messages import InferAnswer, InferReply, InferRequest, InferTensor, InferTensors
 from fog_sim.faults import Fault
+from fog_sim.standins.sessions import standin_outputs
 from fog_sim.world import Simulation
 
 SIGNATURE: Final = Signature((TensorSpec("input", "FP32", (-1, 2)),), (TensorSpec("output", "FP32", (-1, 3)),), classes=("a", "b", "c"))

@@ -14,13 +14,13 @@ from fog_common.runtime.machine import Machine
 from fog_lab.campaigns.oracles import Verdict
 from fog_lab.campaigns.senders import CALL, SenderBooks
 from fog_lab.campaigns.vectors import TOLERANCE, VectorBook
-from fog_lab.testbed.standins.shares_ops import examples
 from fog_learning.compression.error_feedback import Residual
 from fog_learning.compression.receipts import Receipts
 from fog_learning.compression.vectors import digest_of
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile
+from fog_sim.standins.shares_ops import examples
 
 _Part = TypeVar("_Part")
 

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from fog_common.runtime.machine import Numbers
 from fog_lab.campaigns.oracles import Verdict
-from fog_lab.testbed.standins.integers import StandinBackend, Value
 from fog_learning.job.sections import JobFile
+from fog_sim.standins.integers import StandinBackend, Value
 
 HELD_BATCHES: Final = 2
 Counts = dict[str, Sequence[int]]

@@ -15,12 +15,12 @@ import numpy as np
 from fog_common.wire.control.slots import Slots
 from fog_lab.campaigns.oracles import Verdict
 from fog_lab.campaigns.vectors import TOLERANCE, VectorBook
-from fog_lab.testbed.standins.shares_ops import examples
 from fog_learning.core.array_backend import run_plain
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.core.evaluation_sums import regression_part
 from fog_learning.job.sections import JobFile
+from fog_sim.standins.shares_ops import examples
 
 Trainings = tuple[tuple[int, int], ...]
 CLASSES: Final = 4

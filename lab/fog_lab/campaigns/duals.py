@@ -15,11 +15,11 @@ import numpy as np
 
 from fog_lab.campaigns.oracles import Verdict
 from fog_lab.campaigns.vectors import VectorBook
-from fog_lab.testbed.standins.shares_ops import examples
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile
 from fog_learning.research.fmtl.ops.dual_ascent import TINY, ascend, batch_rows
+from fog_sim.standins.shares_ops import examples
 
 CLASSES, FEATURES = 3, 4
 TOLERANCE: Final = 1e-9

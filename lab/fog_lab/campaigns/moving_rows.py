@@ -11,7 +11,6 @@ import numpy as np
 
 from fog_common.runtime.machine import Numbers
 from fog_lab.campaigns.oracles import Verdict
-from fog_lab.testbed.standins.shares import SharesBackend
 from fog_learning.core.array_backend import run_plain
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult
@@ -19,6 +18,7 @@ from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.offload.movement.costs import PARTS
 from fog_learning.strategies.fedavg import COUNT
+from fog_sim.standins.shares import SharesBackend
 
 RATE = 3
 """Rows that arrive at each slot in an interval."""

@@ -16,10 +16,10 @@ from blake3 import blake3
 
 from fog_common.runtime.machine import Numbers
 from fog_lab.campaigns.last_models import LastModels, scores
-from fog_lab.testbed.standins import shares_ops, vertical
-from fog_lab.testbed.standins.integers import StandinBackend, Value, examples
-from fog_lab.testbed.standins.shares import SharesBackend
 from fog_learning.job.sections import JobFile
+from fog_sim.standins import shares_ops, vertical
+from fog_sim.standins.integers import StandinBackend, Value, examples
+from fog_sim.standins.shares import SharesBackend
 
 
 class Trained(NamedTuple):

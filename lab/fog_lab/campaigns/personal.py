@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import Numbers
 from fog_lab.campaigns.buffered import BufferBook
 from fog_lab.campaigns.oracles import StarBook, Verdict
-from fog_lab.testbed.standins.integers import Value
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.registry import plan_of
 from fog_learning.job.sections import JobFile
+from fog_sim.standins.integers import Value
 
 
 class Rated(NamedTuple):

@@ -19,7 +19,6 @@ from fog_common.privacy.ledger import spent
 from fog_common.runtime.checkpoints.record import Record
 from fog_lab.campaigns.oracles import Verdict
 from fog_lab.campaigns.vectors import TOLERANCE, VectorBook
-from fog_lab.testbed.standins.shares_ops import examples
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.job.privacy import SMALLEST_GROUP
@@ -27,6 +26,7 @@ from fog_learning.job.sections import JobFile
 from fog_learning.protocols.secure.messages import Attempt, Declined, KeyOffer, MaskRequest, RevealedShares, ShareRequest, threshold
 from fog_learning.protocols.secure.ops.encoding import metric_names
 from fog_learning.protocols.secure.ops.member import LOST, load, saved_update
+from fog_sim.standins.shares_ops import examples
 from fog_sim.world import Simulation
 
 

@@ -39,7 +39,7 @@ FILE_BYTES: Final = 150_000
 """A file takes several pieces and seconds, so that faults hit its transfer."""
 POLICY: Final = {"canary": 0.5, "min_requests": 8}
 FLAWS: Final = ("broken", "contrary", "slow", "failing", "damaged")
-"""Those of fog_lab.testbed.standins.sessions, and a file that is damaged on the coordinator's disk."""
+"""Those of fog_sim.standins.sessions, and a file that is damaged on the coordinator's disk."""
 STORM: Final = 30
 HORIZON_S: Final = 60.0
 LIMIT_S: Final = 600.0

@@ -10,10 +10,10 @@ from fog_common.errors import OpError
 from fog_common.wire.control.slots import Slots
 from fog_common.wire.data.consent import RowPolicies, Sharer, row_refusal
 from fog_lab.campaigns.oracles import StarBook
-from fog_lab.testbed.standins.integers import Value
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.offload.sharing.messages import sets_of
 from fog_learning.protocols.offload.sharing.sharer import KEEPER
+from fog_sim.standins.integers import Value
 
 
 class SharedBook(StarBook):

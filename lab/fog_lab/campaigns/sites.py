@@ -9,8 +9,8 @@ import numpy as np
 
 from fog_lab.campaigns.buffered import BufferBook
 from fog_lab.campaigns.oracles import Verdict
-from fog_lab.testbed.standins.integers import examples
 from fog_learning.core.arrays import Array, Arrays
+from fog_sim.standins.integers import examples
 
 SLOTS: Final = 6
 TOLERANCE: Final = 1e-6

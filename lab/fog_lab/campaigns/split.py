@@ -35,7 +35,7 @@ from fog_lab.campaigns.blocks import BLOCK_BYTES, BORDERS, EXITS, INPUT, OUTPUT,
 from fog_lab.campaigns.clients import BACK_S, ClientBook
 from fog_lab.campaigns.serving import HORIZON_S, STORM, ServingRun
 from fog_learning.serving.inference.messages import InferRequest, InferTensor, InferTensors
-from fog_learning.serving.inference.passing import FLIGHTS
+from fog_learning.serving.inference.split_messages import FLIGHTS
 from fog_sim.costs import standin_backend
 from fog_sim.faults import ON_FLEET, ON_NODES, Fault, Kind, Schedule, random_schedule
 from fog_sim.links import NodeModel, Station

@@ -11,10 +11,10 @@ import numpy as np
 from fog_common.wire.control.slots import Slots
 from fog_lab.campaigns.oracles import Verdict
 from fog_lab.campaigns.vectors import BUFFER, SHAPES, VectorBook
-from fog_lab.testbed.standins.shares_ops import examples
 from fog_learning.core.arrays import Arrays
 from fog_sim.links import watts
 from fog_sim.radio.air import AirUplink
+from fog_sim.standins.shares_ops import examples
 from fog_sim.world import Simulation
 
 EXACT: Final = 1e-9

@@ -7,14 +7,14 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_lab.testbed.standins.shares import SharesBackend
-from fog_lab.testbed.standins.shares_ops import examples
 from fog_learning.compression.vectors import VectorForm
 from fog_learning.core.array_backend import run_plain
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
+from fog_sim.standins.shares import SharesBackend
+from fog_sim.standins.shares_ops import examples
 
 SHAPES: Final = {"a.weight": (12, 10), "a.bias": (12,)}
 BUFFER: Final = "a.running_mean"

@@ -17,7 +17,6 @@ from fog_common.wire.api.slots import PairsShown
 from fog_sim.runs.runner import Runner
 
 if TYPE_CHECKING:
-    from fog_lab.papers.inference.split_setting import OpenTestbed
     from fog_learning.research.environments.film.flight import FlightRecord
 
 _Case = TypeVar("_Case")
@@ -35,8 +34,6 @@ class ExperimentSettings(Struct, frozen=True, kw_only=True):
     live: Callable[[dict[str, Any], int, int], dict[str, Any]] | None = None
     """Runs a job on real processes of this machine: (job, agents, sites with a broker of their own) -> its STATUS at the end. None: no live
     run."""
-    testbed: OpenTestbed | None = None
-    """Opens a fleet of this machine that serves; given together with `live`."""
     runner: Runner = field(default_factory=Runner)
 
     def repeat(self, full: int, quick: int = 2) -> range:

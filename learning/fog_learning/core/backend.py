@@ -27,11 +27,11 @@ BACKENDS: Final = {
     "torch": ("fog_learning.training.backends.torch", "TorchBackend"),
     "plain": ("fog_learning.training.backends.plain", "PlainBackend"),
     "learner": ("fog_learning.training.backends.learner", "LearnerBackend"),
-    "onnx": ("fog_learning.serving.onnx_backend", "OnnxBackend"),
-    "exports": ("fog_learning.serving.export_backend", "ExportBackend"),
-    "standin_sessions": ("fog_lab.testbed.standins.sessions", "StandinSessions"),
-    "standin": ("fog_lab.testbed.standins.integers", "StandinBackend"),
-    "shares": ("fog_lab.testbed.standins.shares", "SharesBackend"),
+    "onnx": ("fog_learning.serving.runtime.onnx_backend", "OnnxBackend"),
+    "exports": ("fog_learning.serving.export.backend", "ExportBackend"),
+    "standin_sessions": ("fog_sim.standins.sessions", "StandinSessions"),
+    "standin": ("fog_sim.standins.integers", "StandinBackend"),
+    "shares": ("fog_sim.standins.shares", "SharesBackend"),
 }
 """Name -> (module, class). A module is imported when its backend is opened."""
 

@@ -24,8 +24,8 @@ from fog_learning.data.base import Columns, DataError, Dataset, NoData
 from fog_learning.data.images.folders import IMAGE_SUFFIXES, images_in, load_folders
 from fog_learning.data.known import DATASETS, DatasetEntry, known, known_shape, known_test_examples, known_value_bytes
 from fog_learning.data.lazy import LazyRows
+from fog_learning.data.partition import check_partition, partition
 from fog_learning.data.series.windows import load_windows
-from fog_learning.data.splits.partition import check_partition, partition
 from fog_learning.data.tables.dataset import load_csv
 from fog_learning.data.tables.label_warnings import likely_mistakes
 from fog_learning.data.train_test import no_labels, visible

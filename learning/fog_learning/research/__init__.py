@@ -1,1 +1,4 @@
-"""TODO"""
+"""Methods from research papers, with the protocol and the environments that only they use. Most readers can skip this folder.
+
+They are as fully supported as those in `methods/`, and are laid out in the same way: read `NAME/method.py` first.
+"""

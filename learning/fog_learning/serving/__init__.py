@@ -1,4 +1,4 @@
-"""What happens to a trained model: loading (`results/`), export to ONNX (`export/`), and answering requests (`inference/`).
+"""What happens to a trained model: loading (`results/`), export to ONNX (`export/`), and answering requests (`inference/`, `runtime/`).
 
-Read `onnx_backend.py` first.
+Read `inference/messages.py` first, then `runtime/backend.py`.
 """

@@ -1,1 +1,4 @@
-"""What a node computes: the Learner interface, the Learners that come with foglearn, and the process that runs a user's. Start with learner.py."""
+"""What a node computes. Read `learner.py` first: it defines the interface for a user's own training code.
+
+`local_loop.py` is the built-in training loop, `backends/` runs a job's ops, and `process/` runs a user's code apart from the worker.
+"""

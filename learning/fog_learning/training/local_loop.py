@@ -43,7 +43,7 @@ from fog_learning.training.learner import Arrays, Context, Learner, Round
 from fog_learning.training.losses import Measure
 from fog_learning.training.metrics import as_numbers, class_counts
 from fog_learning.training.optimizers import STEPS, update
-from fog_learning.training.pacing import rest_if_asked
+from fog_learning.training.throttling import rest_if_asked
 
 Gradients = list[Tensor | None]
 """By the trained parameters of a module; None for one that the loss does not depend on."""

@@ -13,7 +13,7 @@ from fog_learning.privacy.noise import Array, Mechanism
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.dp.sgd import noisy_gradients
 from fog_learning.training.local_loop import Gradients, Slope
-from fog_learning.training.pacing import rest_if_asked
+from fog_learning.training.throttling import rest_if_asked
 
 
 def private_slope(backend: TensorBackend, slot: int, mechanism: Mechanism) -> Slope:

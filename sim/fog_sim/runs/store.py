@@ -34,7 +34,7 @@ class RunStore:
         default those of PACKAGES. OSError if the folder cannot be made."""
         folder.mkdir(parents=True, exist_ok=True)
         self.folder = folder
-        self._source = _files(source or _folders(PACKAGES))
+        self._source = _files(source or package_folders(PACKAGES))
         self._stamps = _stamps(self._source)
         versions = [platform.machine(), platform.python_version(), *map(_version, LIBRARIES)]
         self._context = blake3(repr((_contents(self._source), versions, _stamps(_files(data)))).encode()).digest()
@@ -71,7 +71,7 @@ class RunStore:
 def source_digest(packages: Sequence[str]) -> str:
     """Of the Python files of these packages, wherever they are installed."""
     return blake3(
-        repr(_contents([file for file in _files(_folders(packages)) if file.suffix == ".py" and "/foglearn/share/" not in str(file)])).encode()
+        repr(_contents([file for file in _files(package_folders(packages)) if file.suffix == ".py" and "/foglearn/share/" not in str(file)])).encode()
     ).hexdigest()
 
 
@@ -79,7 +79,7 @@ def cache_folder(name: str) -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "foglearn" / name
 
 
-def _folders(packages: Sequence[str]) -> list[Path]:
+def package_folders(packages: Sequence[str]) -> list[Path]:
     return [Path(import_module(name).__path__[0]) for name in packages]
 
 

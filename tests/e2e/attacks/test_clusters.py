@@ -14,7 +14,7 @@ from bench.attacks.siege import Siege
 from bench.attacks.someone import Someone
 from blake3 import blake3
 
-from fog_lab.testbed.standins.integers import SIZE, StandinBackend, Value
+from fog_sim.standins.integers import SIZE, StandinBackend, Value
 
 pytestmark = pytest.mark.slow
 

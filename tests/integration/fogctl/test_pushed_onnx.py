@@ -22,10 +22,10 @@ from fog_common.runtime.serving_events import Offering
 from fog_common.wire.serving.deployment import Release
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.checks import request_problem
-from fog_learning.serving.inference.computing import _alone
 from fog_learning.serving.inference.messages import InferAnswer, InferRequest
+from fog_learning.serving.inference.onnx_sessions import CpuGraph, runtime_session
 from fog_learning.serving.inference.session import ModelSession, feed_of
-from fog_learning.serving.onnx_backend import CpuGraph, runtime_session
+from fog_learning.serving.runtime.model_ops import _alone
 from fogctl.prediction.served_answers import served_answers
 from fogctl.show.answers import answer_lines
 from foglearn.prediction import input_arrays, predict

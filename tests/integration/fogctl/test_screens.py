@@ -24,11 +24,11 @@ from fog_coordinator.api import serving_status
 from fog_coordinator.planning.planner import model_of
 from fog_coordinator.state.serving.reports import serving_state
 from fog_lab.papers.base import Experiment, Outcome, ResultTable, TableRow
-from fog_lab.testbed.standins.integers import StandinBackend
 from fog_learning.job.sections import JobFile
 from fog_sim.costs import Costs, model_costs
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.shape import NodePlace
+from fog_sim.standins.integers import StandinBackend
 from fog_sim.world import Simulation
 from fogctl.app import app
 from fogctl.verbs.doctor import Check

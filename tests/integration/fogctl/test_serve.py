@@ -14,9 +14,9 @@ from fog_common.wire.api.models import ModelDetails
 from fog_common.wire.api.serving import ServerShown, ServingShown
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
 from fogctl.jobfile import read_spec
+from fogctl.serving_job import serving_spec
 from fogctl.show.servers import asking_lines
 from fogctl.show.versions import version_lines
-from fogctl.verbs.serving import serving_spec
 from foglearn.following import until_answering
 from support.paths import ROOT
 from support.serving import ServingWorld, serving_job, standin_version

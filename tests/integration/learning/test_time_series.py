@@ -15,7 +15,7 @@ from fog_common.wire.data.windows import Windowing
 from fog_learning.core.job_reader import job_from
 from fog_learning.data import Columns, load_dataset
 from fog_learning.job.table_format import TableFormat
-from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.export.trial_run import TrialSession
 from fog_learning.training.backends.torch import TorchBackend
 from fogctl.prediction.answers import answers
 from fogctl.prediction.served_answers import _read

@@ -15,11 +15,11 @@ from fog_lab.campaigns.sites import SiteBook, step
 from fog_lab.papers.base import ExperimentSettings
 from fog_lab.papers.stage import Stage, StageTask
 from fog_lab.papers.stragglers import fog_async
-from fog_lab.testbed.standins.integers import examples
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.job.sections import JobFile
 from fog_sim.costs import nominal_costs
 from fog_sim.links import NodeModel
+from fog_sim.standins.integers import examples
 from support.few import few
 
 TASKS = fog_async.SiteFleet(sites=3, per_site=2).tasks()

@@ -9,9 +9,9 @@ import pytest
 
 from fog_common.errors import OpError
 from fog_lab.campaigns import chaos
-from fog_lab.testbed.standins.shares import SharesBackend
 from fog_learning.job.sections import JobFile
 from fog_sim.costs import nominal_costs
+from fog_sim.standins.shares import SharesBackend
 from fog_sim.world import Simulation
 
 ROUNDS = 4

@@ -6,12 +6,12 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_lab.campaigns import chaos
-from fog_lab.testbed.standins import shares_ops
 from fog_learning.protocols.offload.movement.costs import by_pair
 from fog_learning.protocols.tree.graphs import edges_of, in_contact
 from fog_sim.costs import shares_backend, torch_backend
 from fog_sim.links import fleet
 from fog_sim.mobility import contact_s
+from fog_sim.standins import shares_ops
 from fog_sim.tracks import load_tracks
 from fog_sim.world import Simulation
 from support import cli

@@ -15,8 +15,8 @@ from fog_common.wire.api.requests import ReadJob
 from fog_coordinator.state.jobs.history import LOG_LINES, Log
 from fog_coordinator.state.jobs.job_table import TOGETHER_S, Quotes
 from fog_coordinator.state.node_lists import mistakes
-from fog_lab.testbed.standins.integers import StandinBackend
 from fog_sim.costs import nominal_costs
+from fog_sim.standins.integers import StandinBackend
 from fogctl.show.output import Output
 from fogctl.show.watch import Watch, details
 from foglearn.following import checked_end

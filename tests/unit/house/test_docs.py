@@ -99,8 +99,8 @@ def test_pointers_in_code_and_messages_lead_to_pages() -> None:
         ("`common/fog_common/none.py` `common/fog_common/ids.py`", ["common/fog_common/none.py"]),
         ("`worker/none.py` `worker/core.py` `methods/NAME/`", ["worker/none.py"]),
         ("`fog_common.none` `fog_common.ids` `fog_learning.methods.*`", ["fog_common.none"]),
-        ("`coordinator/fog_coordinator/placement/` (`roster`, `planner`)", ["coordinator/fog_coordinator/placement/roster"]),
-        ("`fog_coordinator.core`, `none`, `api.verbs`", ["fog_coordinator.none"]),
+        ("`coordinator/fog_coordinator/planning/` (`roster`, `planner`)", ["coordinator/fog_coordinator/planning/roster"]),
+        ("`fog_coordinator.core`, `none`, `shell.app`", ["fog_coordinator.none"]),
         ("```\n`common/none.py`\n```\n", []),
     ],
 )

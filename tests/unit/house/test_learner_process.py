@@ -39,10 +39,10 @@ def libraries_of(*roots: str) -> set[str]:
 @pytest.mark.parametrize(
     ("roots", "libraries"),
     [
-        (("foglearn", f"{TRAINING}.launch", f"{TRAINING}.child", f"{TRAINING}.breakpoints", f"{TRAINING}.strategy_child"), {"numpy"}),
-        ((f"{TRAINING}.torch_learner", "fog_learning.serving.export.tracing"), {"numpy", "torch"}),
+        (("foglearn", *(f"{TRAINING}.process.{name}" for name in ("launch", "child", "breakpoints", "strategy_child"))), {"numpy"}),
+        ((f"{TRAINING}.torch_learner.learner", "fog_learning.serving.export.tracing"), {"numpy", "torch"}),
         (("fog_learning.serving.export.writing",), {"numpy"}),
-        ((f"{TRAINING}.flower",), {"numpy", "flwr"}),
+        ((f"{TRAINING}.flower.client",), {"numpy", "flwr"}),
     ],
     ids=["learner", "torch", "export", "flower"],
 )

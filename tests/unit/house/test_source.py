@@ -25,7 +25,7 @@ OF_ONE_METHOD: Final = ("fog_lab.papers", "fog_lab.campaigns", "fogctl.team")
 def method_at(module: str) -> str:
     """The method in whose folder the module lies; "" outside."""
     parts = module.split(".")
-    return parts[2] if parts[:2] == ["fog_learning", "methods"] and len(parts) > 2 and parts[2] in METHODS else ""
+    return parts[2] if parts[:2] in (["fog_learning", "methods"], ["fog_learning", "research"]) and len(parts) > 2 and parts[2] in METHODS else ""
 
 
 def test_modules_import_each_other_in_one_direction() -> None:
@@ -62,13 +62,13 @@ def test_no_module_outside_a_methods_folder_imports_it() -> None:
 CONTRACTS: Final = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
 PURE: Final = next(contract for contract in CONTRACTS if contract["name"] == "machines are pure")
 SHELL: Final = "fog_coordinator.shell"
-READS: Final = {"common/fog_common/config.py": ["open()"]}
+READS: Final = {"common/fog_common/config/reader.py": ["open()"]}
 """Modules that pure ones import for something else than the call named here (config: the checks of values)."""
 PERFORMS: Final = {"open", "print", "input", "breakpoint", "exec", "eval"}
 
 
 def is_ops(module: str) -> bool:
-    return "ops" in module.split(".")[-2:] and module.startswith(("fog_learning.methods", "fog_learning.protocols"))
+    return "ops" in module.split(".")[-2:] and module.startswith(("fog_learning.methods", "fog_learning.protocols", "fog_learning.research"))
 
 
 def pure_modules() -> list[str]:

@@ -19,8 +19,8 @@ from fog_common.system.durable_files import write_durably
 from fog_common.wire.serving.monitoring import DriftState
 from fog_learning.job.drift_settings import Drift
 from fog_learning.serving.drift_statistics import DriftDetector, DriftRecord, features_of
-from fog_learning.serving.inference.answered import MOST_ANSWERED
 from fog_learning.serving.inference.arrays import tensor_array
+from fog_learning.serving.inference.request_sample import MOST_ANSWERED
 
 log = logging.getLogger(__name__)
 

@@ -35,8 +35,8 @@ from fog_common.wire.serving.deployment import Deployment, ServingState
 from fog_common.wire.serving.monitoring import CaptureState, LabelCounts, MonitorState
 from fog_common.wire.text import printable
 from fog_learning.job.drift_settings import Drift
-from fog_learning.serving.inference.answered import MOST_ANSWERED, AnsweredSample
 from fog_learning.serving.inference.checks import has_rows, why_no_labels
+from fog_learning.serving.inference.request_sample import MOST_ANSWERED, AnsweredSample
 from fog_learning.serving.inference.session import ModelSession
 
 if TYPE_CHECKING:

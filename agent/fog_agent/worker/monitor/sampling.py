@@ -16,11 +16,11 @@ from msgspec.structs import replace
 
 from fog_agent.shared.captured_rows import CapturedRow
 from fog_common.wire.serving.deployment import Signature, TensorSpec
-from fog_learning.serving.inference.answered import Answered
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array
 from fog_learning.serving.inference.checks import DTYPES, is_media
 from fog_learning.serving.inference.media import media_rows
 from fog_learning.serving.inference.messages import InferTensor, InferTensors, packed_bytes, unpacked_bytes
+from fog_learning.serving.inference.request_sample import Answered
 from fog_learning.serving.inference.scores import class_probabilities
 
 Array = np.ndarray[Any, Any]

@@ -13,7 +13,7 @@ from fog_common.wire.types import FEW, MANY, Finite, Whole
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.serving.rollout import Rollout
 from fog_coordinator.state.serving.splits import Cutting
-from fog_learning.serving.inference.cutting import blocks_bytes
+from fog_learning.serving.inference.split_settings import blocks_bytes
 
 
 class ServedVersion(Struct, frozen=True):

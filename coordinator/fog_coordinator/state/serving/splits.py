@@ -14,7 +14,7 @@ from fog_common.wire.serving.split import NodeSplit, SegmentChain
 from fog_common.wire.types import FEW, MANY, Amount, Finite, Task, Text, Whole
 from fog_coordinator.planning.hysteresis import Hysteresis
 from fog_coordinator.planning.inference_cost import has_room
-from fog_learning.serving.inference.cutting import AUTO, CutKeys
+from fog_learning.serving.inference.split_settings import AUTO, CutKeys
 
 MOST_OLDER: Final = 4
 """Replaced chains of one version that stay, whatever the entry says."""

@@ -1,1 +1,1 @@
-"""TODO"""
+"""Experiments that send fewer bytes: codecs, their automatic choice, and distillation. Read `codecs.py` first."""

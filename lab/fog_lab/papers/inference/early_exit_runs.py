@@ -20,9 +20,9 @@ from fog_learning.serving.exits.choice import chosen_exits
 from fog_learning.serving.exits.confidence import confidence
 from fog_learning.serving.exits.table import endings
 from fog_learning.serving.export.files import BATCH_ROWS, ExportFiles
-from fog_learning.serving.export.trial import TrialSession
-from fog_learning.serving.inference.cutting import Coding, row_bytes
+from fog_learning.serving.export.trial_run import TrialSession
 from fog_learning.serving.inference.segments import packed, unpacked
+from fog_learning.serving.inference.split_settings import Coding, row_bytes
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.runs.progress import advance

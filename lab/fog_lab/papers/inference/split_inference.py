@@ -9,10 +9,11 @@ from typing import Final
 from msgspec import Struct
 
 from fog_lab.papers.base import ExperimentSettings, Outcome, ResultTable, TableRow, held
+from fog_lab.papers.inference.split_fleet import on_this_machine
 from fog_lab.papers.inference.split_runs import PERIOD_S, TOLERANCE, FollowFigures, WayFigures, followed, in_simulator, in_turns, simulated
 from fog_lab.papers.inference.split_setting import CLOUD, DEVICE, EDGE, LINKS, PRIVATE, SHAPES, SPEEDS, WAN, OpenTestbed, ServedWay, export_of
 from fog_learning.core.costs.cut_codecs import CutType
-from fog_learning.serving.inference.cutting import AUTO, INPUT, NONE
+from fog_learning.serving.inference.split_settings import AUTO, INPUT, NONE
 
 DEEP: Final = "alexnet"
 WITHIN: Final = 0.1
@@ -73,8 +74,8 @@ def run(settings: ExperimentSettings, grid: SplitGrid | None = None) -> Outcome:
     runs = settings.gather({(model, link, way.title): partial(simulated, model, link, way, grid.requests) for model, link, way in cells}, "simulated")
     groups = {model: [figures for case, figures in runs.items() if case[0] == model] for model in grid.models}
     _report(outcome, "simulated", [(model, model, figures) for model, figures in groups.items()], _follow(settings, grid, in_simulator))
-    if settings.testbed is not None:
-        _live(outcome, settings, grid, settings.testbed)
+    if settings.live is not None:
+        _live(outcome, settings, grid)
     return outcome
 
 
@@ -91,13 +92,16 @@ def _simulated_ways(model: str, grid: SplitGrid) -> list[ServedWay]:
     return sorted(dict.fromkeys(ways), key=lambda way: way.cut == AUTO)
 
 
-def _live(outcome: Outcome, settings: ExperimentSettings, grid: SplitGrid, testbed: OpenTestbed) -> None:
+def _live(outcome: Outcome, settings: ExperimentSettings, grid: SplitGrid) -> None:
     """Each run is gathered alone, so that none runs beside another."""
     groups = []
     for model, activations in ((model, activations) for model in grid.models for activations in grid.activations):
-        title, call = f"{model}, {activations}", partial(in_turns, testbed, model, grid.links, ways_of(model, activations, (EDGE,)), grid.turns)
+        title, call = (
+            f"{model}, {activations}",
+            partial(in_turns, on_this_machine, model, grid.links, ways_of(model, activations, (EDGE,)), grid.turns),
+        )
         groups.append((title, model, settings.gather({title: call}, "live")[title]))
-    _report(outcome, "live", groups, _follow(settings, grid, testbed))
+    _report(outcome, "live", groups, _follow(settings, grid, on_this_machine))
     outcome.simulated.append(
         "Live: agents, workers, coordinator and broker of this machine, asked over HTTP in turns. `duty` slows each node to its FLOP/s, the fault "
         "proxy shapes the links, and named cuts go to the edge. There are no joules: the model of an agent does not count the pauses of `duty`."

@@ -15,8 +15,8 @@ from fog_common.errors import TimedOut
 from fog_lab.papers.inference.split_setting import OpenTestbed, ServedWay, Testbed, export_of, picture
 from fog_lab.papers.inference.split_world import SimTestbed
 from fog_learning.core.arrays import Array
-from fog_learning.serving.export.trial import TrialSession
-from fog_learning.serving.inference.cutting import AUTO
+from fog_learning.serving.export.trial_run import TrialSession
+from fog_learning.serving.inference.split_settings import AUTO
 
 SETTLE_S: Final = 300.0
 LOOK_S: Final = 0.5

@@ -21,7 +21,7 @@ from fog_learning.models import resolve_model
 from fog_learning.models.initial_weights import first_weights
 from fog_learning.serving.export.files import ExportFiles
 from fog_learning.serving.export.source import export_source
-from fog_learning.serving.inference.cutting import AUTO, INPUT, NONE
+from fog_learning.serving.inference.split_settings import AUTO, INPUT, NONE
 from fog_sim.links import PRESETS, LinkModel, NodeModel
 
 DEVICE, PRIVATE, EDGE, CLOUD = "device", "private-device", "edge-1", "cloud-1"

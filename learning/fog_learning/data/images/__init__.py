@@ -1,4 +1,4 @@
-"""TODO"""
+"""Data sets of image files. Read `folders.py` first; training and serving both decode through `pixels.py`."""
 
 from typing import TYPE_CHECKING
 

@@ -1,4 +1,4 @@
-"""TODO"""
+"""Tables as time series, cut into windows. Read `windows.py` first."""
 
 from typing import TYPE_CHECKING
 

@@ -1,4 +1,4 @@
-"""TODO"""
+"""Data sets from CSV, Parquet, JSON Lines and spreadsheets. Read `dataset.py` first; `reader/` parses the files."""
 
 from typing import TYPE_CHECKING
 

@@ -12,9 +12,9 @@ from msgspec import Struct
 from fog_common.runtime.machine import Ref
 from fog_common.wire.serving.split import SegmentChain
 from fog_learning.methods.serve.parts import BlockSpan, NodeParts
-from fog_learning.serving.inference.cutting import row_bytes, tensor_before
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
-from fog_learning.serving.inference.passing import LinkPong
+from fog_learning.serving.inference.split_messages import LinkPong
+from fog_learning.serving.inference.split_settings import row_bytes, tensor_before
 
 LEAST_PATIENCE_S: Final = 1.0
 FIRST_FLIGHT_S: Final = 0.5

@@ -19,7 +19,6 @@ from fog_learning.core.op import TOUCH_FLOPS
 from fog_learning.methods.serve.backlog import Admitted, Caller, RequestQueue
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.versions import NodeVersions, RunningVersion
-from fog_learning.serving.inference.answered import AnsweredSample
 from fog_learning.serving.inference.checks import is_media, request_problem
 from fog_learning.serving.inference.messages import (
     InferAnswer,
@@ -30,7 +29,8 @@ from fog_learning.serving.inference.messages import (
     RefusalReason,
     tensor_bytes,
 )
-from fog_learning.serving.inference.ops import ShadowResult, ShadowTrial
+from fog_learning.serving.inference.op_table import ShadowResult, ShadowTrial
+from fog_learning.serving.inference.request_sample import AnsweredSample
 
 COPIES: Final = 256
 COPIES_BYTES: Final = 4 << 20

@@ -21,10 +21,10 @@ from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.prober import Prober
 from fog_learning.methods.serve.segment import HelperTask
 from fog_learning.methods.serve.split_entry import SplitEntry
-from fog_learning.serving.inference.cutting import AUTO
 from fog_learning.serving.inference.messages import MESSAGES
-from fog_learning.serving.inference.ops import INFERENCE_OPS
-from fog_learning.serving.inference.passing import PASSED
+from fog_learning.serving.inference.op_table import INFERENCE_OPS
+from fog_learning.serving.inference.split_messages import PASSED
+from fog_learning.serving.inference.split_settings import AUTO
 
 PROBED_AFTER: Final = 5
 """Requests of an entry between two measurements of a link, at least."""

@@ -13,7 +13,7 @@ from fog_common.wire.serving.split import SegmentChain
 from fog_learning.core.op import TOUCH_FLOPS
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.versions import same_session
-from fog_learning.serving.inference.cutting import block_flops
+from fog_learning.serving.inference.split_settings import block_flops
 
 SAMPLES: Final = 3
 """Ops of which the shortest gives a block's time. As many ops without a run give the op's own cost, which a segment pays only once."""

@@ -8,9 +8,9 @@ from msgspec import Meta
 
 from fog_common.wire.serving.deployment import MAX_BATCH
 from fog_learning.job.drift_settings import Drift
-from fog_learning.serving.inference.cutting import CutKeys
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
-from fog_learning.serving.inference.ops import AgreeBy
+from fog_learning.serving.inference.op_table import AgreeBy
+from fog_learning.serving.inference.split_settings import CutKeys
 
 
 class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):

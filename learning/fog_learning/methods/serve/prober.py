@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from fog_common.runtime.machine import Send
 from fog_common.wire.serving.split import LinkFigures
-from fog_learning.serving.inference.passing import LONGEST_PING, LinkPing
+from fog_learning.serving.inference.split_messages import LONGEST_PING, LinkPing
 
 SAMPLES: Final = 3
 SURPRISE: Final = 1.5

@@ -16,10 +16,10 @@ from fog_learning.core.costs.cut_codecs import cut_name
 from fog_learning.methods.serve.parts import TAG, BlockSpan, LoadedPart, NodeParts
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.prober import PINGS, Prober
-from fog_learning.serving.inference.cutting import row_bytes, tensor_before
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
-from fog_learning.serving.inference.ops import Advance
-from fog_learning.serving.inference.passing import FLIGHTS, Declined, LinkPing, LinkPong, Onward, Scores
+from fog_learning.serving.inference.op_table import Advance
+from fog_learning.serving.inference.split_messages import FLIGHTS, Declined, LinkPing, LinkPong, Onward, Scores
+from fog_learning.serving.inference.split_settings import row_bytes, tensor_before
 
 
 class Leg(Struct, frozen=True, gc=False):

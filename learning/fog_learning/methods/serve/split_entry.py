@@ -23,8 +23,8 @@ from fog_learning.methods.serve.entry import EntryTask
 from fog_learning.methods.serve.parts import TAG, BlockSpan, NodeParts
 from fog_learning.methods.serve.prober import PINGS, Prober
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferRefusal, InferRequest, InferTensor, InferTensors, RefusalReason
-from fog_learning.serving.inference.ops import Advance
-from fog_learning.serving.inference.passing import (
+from fog_learning.serving.inference.op_table import Advance
+from fog_learning.serving.inference.split_messages import (
     EARLY,
     FAILED,
     FLIGHTS,

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from onnx import GraphProto, ModelProto, ValueInfoProto
 
 from fog_learning.serving.export.graph import BlockModel, all_nodes
-from fog_learning.serving.export.trial import ROWS, TrialSession, drawn_inputs
+from fog_learning.serving.export.trial_run import ROWS, TrialSession, drawn_inputs
 
 
 def block_models(model: BlockModel) -> Iterator[tuple[str, ModelProto]]:

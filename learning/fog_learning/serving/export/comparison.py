@@ -14,8 +14,8 @@ from fog_common.disclosure import Problem
 from fog_common.errors import ConfigError
 from fog_learning.core.arrays import Array
 from fog_learning.serving.export.graph import all_nodes
-from fog_learning.serving.export.trial import TOLERANCE, TrialSession, largest_difference
-from fog_learning.serving.onnx_backend import runtime_session
+from fog_learning.serving.export.trial_run import TOLERANCE, TrialSession, largest_difference
+from fog_learning.serving.inference.onnx_sessions import runtime_session
 
 TIE: Final = 1e-5
 """Scores that differ by less than this share of the largest may be ranked either way after rounding."""

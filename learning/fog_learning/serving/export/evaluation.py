@@ -14,7 +14,7 @@ from fog_learning.core.arrays import Array
 from fog_learning.core.evaluation_sums import rated_numbers, regression_part
 from fog_learning.serving.export.files import BATCH_ROWS, ExportFiles
 from fog_learning.serving.export.scale import SCALE_INPUTS
-from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.export.trial_run import TrialSession
 
 _FAILS: Final = "the model fails on rows of this node; give the data with which it was trained"
 

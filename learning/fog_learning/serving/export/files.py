@@ -17,12 +17,12 @@ from fog_common.files.folder import FileFolder
 from fog_common.files.store import lack_of_room, stored_file
 from fog_common.wire.serving.deployment import ExitHead, Export, Precision, Signature
 from fog_learning.serving.export.blocks import block_models
-from fog_learning.serving.export.borders import Chain
+from fog_learning.serving.export.cut_points import Chain
 from fog_learning.serving.export.graph import BlockModel
 from fog_learning.serving.export.heads import head_model
 from fog_learning.serving.export.memory import session_memory
 from fog_learning.serving.export.screening import check_strings, screen
-from fog_learning.serving.export.trial import TrialSession, drawn_inputs, tried_signature
+from fog_learning.serving.export.trial_run import TrialSession, drawn_inputs, tried_signature
 from fog_learning.serving.export.varying_outputs import selecting_everything
 from fog_learning.serving.inference.checks import has_varying_cost
 

@@ -20,6 +20,7 @@ from fog_common.errors import ConfigError, OpError
 from fog_common.wire.serving.deployment import Precision, TensorSpec
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.model_card import check_base
+from fog_learning.serving.export.backend import ExportBackend
 from fog_learning.serving.export.comparison import compare
 from fog_learning.serving.export.declarations import declare
 from fog_learning.serving.export.files import ExportFiles
@@ -29,9 +30,8 @@ from fog_learning.serving.export.learner_file import described_files
 from fog_learning.serving.export.precision import with_float16
 from fog_learning.serving.export.pushed import unzip_maps
 from fog_learning.serving.export.scale_check import batch_notes
-from fog_learning.serving.export.trial import TRIAL_ROWS, TrialSession
+from fog_learning.serving.export.trial_run import TRIAL_ROWS, TrialSession
 from fog_learning.serving.export.writing import NO_MODULE, REAL_ROWS
-from fog_learning.serving.export_backend import ExportBackend
 from fog_learning.training.process.parent import LearnerProcess
 
 FLOWER_REMEDY: Final = 'name the model in learner.arguments: {module: "pkg.task:Net", example_input: [1, 3, 32, 32]}'

@@ -7,7 +7,7 @@ from onnx import ModelProto
 
 from fog_learning.serving.export.files import ExportFiles, checked_file
 from fog_learning.serving.export.pushed import gives_probabilities, pushed_files
-from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.export.trial_run import TrialSession
 
 
 def described_files(content: bytes) -> ExportFiles:

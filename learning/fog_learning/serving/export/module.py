@@ -28,7 +28,7 @@ from fog_learning.models.spec import ModelSpec
 from fog_learning.serving.export.graph import INPUT, OPSET, GraphWriter, anonymous, rows_info
 from fog_learning.serving.export.result import SUBJECT
 from fog_learning.serving.export.tracing import exported
-from fog_learning.serving.export.trial import TOLERANCE, TRIAL_ROWS, TrialSession, largest_difference
+from fog_learning.serving.export.trial_run import TOLERANCE, TRIAL_ROWS, TrialSession, largest_difference
 from fog_learning.serving.results.loaded import built_module, joint_module, with_base
 
 PRETRAINED_TOLERANCE: Final = 1e-3

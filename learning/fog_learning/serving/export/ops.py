@@ -21,6 +21,7 @@ from fog_learning.job.pretrained import pretrained_of
 from fog_learning.models import needs_node
 from fog_learning.serving.exits.choice import LEAST_ROWS
 from fog_learning.serving.exits.table import exit_table
+from fog_learning.serving.export.backend import ExportBackend
 from fog_learning.serving.export.blocks import exactly_cut
 from fog_learning.serving.export.evaluation import exit_scores, lost, metrics, outputs_of
 from fog_learning.serving.export.files import ExportFiles, model_files
@@ -30,8 +31,7 @@ from fog_learning.serving.export.plan import EXIT_ROWS, LEAST_CALIBRATION_ROWS
 from fog_learning.serving.export.precision import with_float16, with_int8
 from fog_learning.serving.export.result import result_model
 from fog_learning.serving.export.sample_inputs import exit_rows, model_rows
-from fog_learning.serving.export.trial import TrialSession, tried_signature
-from fog_learning.serving.export_backend import ExportBackend
+from fog_learning.serving.export.trial_run import TrialSession, tried_signature
 
 
 def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], numbers: Arguments) -> OpResult:

@@ -23,7 +23,7 @@ from fog_learning.serving.export.declarations import PREFIX, fix_input, tensor_s
 from fog_learning.serving.export.files import ExportFiles, checked_file
 from fog_learning.serving.export.graph import OPSET, all_nodes
 from fog_learning.serving.export.screening import screen
-from fog_learning.serving.export.trial import ROWS, TrialSession, drawn_inputs, independent_rows
+from fog_learning.serving.export.trial_run import ROWS, TrialSession, drawn_inputs, independent_rows
 from fog_learning.serving.inference.scores import are_probabilities
 
 PASSING: Final = ("Identity", "Cast", "Reshape", "Squeeze", "Unsqueeze", "Flatten", "QuantizeLinear", "DequantizeLinear")

@@ -19,7 +19,7 @@ from fog_common.wire.text import printable
 from fog_learning.core.model_card import read_card
 from fog_learning.models.spec import ModelSpec
 from fog_learning.serving.exits.choice import table_problem
-from fog_learning.serving.export.borders import Chain
+from fog_learning.serving.export.cut_points import Chain
 from fog_learning.serving.export.files import ExportFiles, checked_file, model_files
 from fog_learning.serving.export.graph import BlockModel, GraphWriter
 from fog_learning.serving.export.learner_file import described_files
@@ -27,7 +27,7 @@ from fog_learning.serving.export.plan import loss_refusal
 from fog_learning.serving.export.pushed import pushed_files
 from fog_learning.serving.export.result import SUBJECT, result_model
 from fog_learning.serving.export.screening import screen
-from fog_learning.serving.export.trial import ROWS, TrialSession, drawn_inputs
+from fog_learning.serving.export.trial_run import ROWS, TrialSession, drawn_inputs
 
 MAX_NOTES: Final = 10
 """That are taken from a node's export."""

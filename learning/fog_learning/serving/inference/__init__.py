@@ -1,1 +1,1 @@
-"""Requests for inference, their checks, and the ops that answer them. Read `messages.py` first."""
+"""Requests for inference, their checks, and the sessions that answer them. Read `messages.py` first."""

@@ -16,9 +16,9 @@ from fog_learning.compression.codecs.activations import decode_rows, encode_rows
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.serving.exits.confidence import confidence
 from fog_learning.serving.inference.checks import DTYPES
-from fog_learning.serving.inference.cutting import tensor_before
-from fog_learning.serving.inference.passing import EARLY, FAILED, OPEN, WHOLE, PackedRows
 from fog_learning.serving.inference.session import BadRun, Feed, ModelSession, Runnable, Terminable
+from fog_learning.serving.inference.split_messages import EARLY, FAILED, OPEN, WHOLE, PackedRows
+from fog_learning.serving.inference.split_settings import tensor_before
 
 Rows = NDArray[Any]
 JOINED_BYTES: Final = 1 << 20

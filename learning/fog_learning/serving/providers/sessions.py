@@ -9,7 +9,7 @@ from typing import Any, Final
 import onnxruntime
 
 from fog_common.errors import OpError
-from fog_learning.serving.onnx_backend import FATAL, RUNTIME_NAMES, runtime_session, session_options
+from fog_learning.serving.inference.onnx_sessions import FATAL, RUNTIME_NAMES, runtime_session, session_options
 
 ERROR: Final = 3
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from fog_common.wire.serving.deployment import Export, Signature, StoredFile, TensorSpec
-from fog_learning.serving.onnx_backend import CpuGraph, built_providers, runtime_session
+from fog_learning.serving.inference.onnx_sessions import CpuGraph, built_providers, runtime_session
 from fog_learning.serving.providers.choice import Providers, Source, candidates
 from fog_learning.serving.providers.process import Limits, ProviderProcess
 

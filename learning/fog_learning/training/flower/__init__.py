@@ -1,4 +1,4 @@
-"""TODO"""
+"""A Flower app as a Learner. All of it runs in the Learner's process. Read `client.py` first."""
 
 from typing import TYPE_CHECKING
 

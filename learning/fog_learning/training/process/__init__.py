@@ -1,4 +1,4 @@
-"""TODO"""
+"""The process in which a user's Learner or Strategy runs. Read `parent.py`, the worker's end, and then `child.py`."""
 
 from typing import TYPE_CHECKING
 

@@ -29,9 +29,9 @@ from fog_common.wire.text import printable
 from fog_learning.job.learner import LearnerSection
 from fog_learning.models import is_allowed
 from fog_learning.training.learner import Arrays
-from fog_learning.training.pacing import is_slowed, rest_if_asked
 from fog_learning.training.process import launch, pipe, terminal
 from fog_learning.training.process.project_modules import is_own_file
+from fog_learning.training.throttling import is_slowed, rest_if_asked
 
 MOST_LINES: Final = 200
 LONGEST_LINE: Final = 500

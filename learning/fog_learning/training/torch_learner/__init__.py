@@ -1,4 +1,4 @@
-"""TODO"""
+"""`foglearn.TorchLearner`: a Learner around a user's torch module and loaders. Read `learner.py` first."""
 
 from typing import TYPE_CHECKING
 

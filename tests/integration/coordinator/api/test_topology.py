@@ -16,12 +16,12 @@ from fog_common.errors import ConfigError
 from fog_common.wire import topics
 from fog_common.wire.api.fleet import TreeEntry
 from fog_common.wire.api.requests import PlanJob, ReadJob, ReadTree
-from fog_lab.testbed.standins.shares_ops import SLOTS, flat, shares
 from fog_learning.core.job_reader import job_from
 from fog_sim.costs import shares_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.shape import Group, NodePlace, load_shape, places, shape_for
+from fog_sim.standins.shares_ops import SLOTS, flat, shares
 from fog_sim.world import Simulation
 from fogctl.show import draw, watch
 from support.few import few

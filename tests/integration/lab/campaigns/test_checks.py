@@ -16,12 +16,12 @@ from fog_common.system.durable_files import write_durably
 from fog_lab.campaigns import chaos
 from fog_lab.campaigns.oracles import StarBook, TreeBook, Verdict
 from fog_lab.campaigns.sampled import unlike_the_draw
-from fog_lab.testbed.standins import shares_ops
-from fog_lab.testbed.standins.integers import examples
 from fog_learning.core.job_reader import job_from
 from fog_sim.costs import standin_backend
 from fog_sim.faults import ON_FLEET, ON_NODES, Fault, Schedule
 from fog_sim.shape import uniform
+from fog_sim.standins import shares_ops
+from fog_sim.standins.integers import examples
 from fog_sim.world import Simulation
 
 SHORT = replace(chaos.STAR, job={**chaos.JOB, "train": {"rounds": 4}}, nodes=tuple(uniform(3)), slots=3)

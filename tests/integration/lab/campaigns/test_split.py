@@ -11,7 +11,7 @@ from fog_coordinator.serving.split_choice import CutChooser
 from fog_lab.campaigns import chaos, serving, split
 from fog_learning.methods.serve.chains import Ways
 from fog_learning.methods.serve.parts import NodeParts
-from fog_learning.serving.inference.passing import OPEN, RowEnds
+from fog_learning.serving.inference.split_messages import OPEN, RowEnds
 from fog_sim.faults import Fault, Schedule
 from support.few import few
 

@@ -12,7 +12,7 @@ from fog_lab.papers.inference import split_inference
 from fog_lab.papers.inference.split_inference import SplitGrid, follows, matches, within
 from fog_lab.papers.inference.split_runs import TOLERANCE, CutMove, FollowFigures, WayFigures, in_simulator, in_turns, is_close, simulated
 from fog_lab.papers.inference.split_setting import CLOUD, EDGE, PRIVATE, SHAPES, ServedWay, export_of, picture
-from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.export.trial_run import TrialSession
 
 
 def test_a_small_model_is_best_left_whole_and_auto_finds_that() -> None:

@@ -21,7 +21,7 @@ from fog_learning.core.model_card import read_card
 from fog_learning.data import Columns, load_dataset
 from fog_learning.serving.export.ops import convert_model
 from fog_learning.serving.export.source import export_source
-from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.export.trial_run import TrialSession
 from support.anomalies import JOB, pumps, write_pumps
 from support.cli import data_of, run
 from support.exported import small_result

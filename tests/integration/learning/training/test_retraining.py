@@ -20,8 +20,8 @@ from fog_learning.job.learner import LearnerSection
 from fog_learning.training.backends.learner import LearnerBackend
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.training.captured import CAPTURED, write_captured
-from fog_learning.training.pacing import Pacer
 from fog_learning.training.process.parent import LearnerProcess
+from fog_learning.training.throttling import Pacer
 
 RETRAIN = {"name": "m", "method": {"name": "fedavg"}, "retrain": {"model": "m:1"}}
 

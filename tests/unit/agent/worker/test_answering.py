@@ -18,8 +18,8 @@ from fog_common.bus.base import BrokerConfig, LinkStats, Received
 from fog_common.files.folder import FileFolder
 from fog_common.wire.serving.deployment import Deployment, Export, Release
 from fog_common.wire.serving.devices import DeviceTable
-from fog_lab.testbed.standins.sessions import StandinSessions
 from fog_learning.serving.inference.session import ModelSession
+from fog_sim.standins.sessions import StandinSessions
 from support.entry import SIGNATURE, HandWorker, desired, request
 
 LIMIT_S = 60.0

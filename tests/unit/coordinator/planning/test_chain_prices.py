@@ -14,7 +14,7 @@ from fog_common.wire.serving.split import MOST_HOPS, Hop, LinkFigures, SegmentCh
 from fog_coordinator.planning.inference_cost import ChainPrices, Seated, has_room
 from fog_learning.job.node_profile import Place
 from fog_learning.job.sections import Placing
-from fog_learning.serving.inference.cutting import CutKeys
+from fog_learning.serving.inference.split_settings import CutKeys
 
 
 def model(draw: random.Random, blocks: int) -> Export:

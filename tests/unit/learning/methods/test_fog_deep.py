@@ -1,4 +1,4 @@
-"""fog: layer-wise periods. A model of two blocks, each as in fog_lab.testbed.standins.shares_ops; "deep" is averaged less often than "shallow"."""
+"""fog: layer-wise periods. A model of two blocks, each as in fog_sim.standins.shares_ops; "deep" is averaged less often than "shallow"."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ import pytest
 
 from fog_common.errors import ConfigError, OpError
 from fog_common.runtime.machine import Command, Event, Finish, Peer, Run, Save, Send
-from fog_lab.testbed.standins import shares_ops
-from fog_lab.testbed.standins.shares_ops import SLOTS, examples, gain, shares
 from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile, Stragglers, Topology, Train
 from fog_learning.protocols.tree.messages import Call, Contribution
+from fog_sim.standins import shares_ops
+from fog_sim.standins.shares_ops import SLOTS, examples, gain, shares
 from support.few import few
 from support.schedules import Faults, Schedule, Seat
 from support.trees import star, tree

@@ -11,7 +11,6 @@ import pytest
 from fog_common.errors import ConfigError
 from fog_lab.campaigns.copies import CopyBook
 from fog_lab.campaigns.vectors import BUFFER, VectorBook
-from fog_lab.testbed.standins.shares_ops import examples
 from fog_learning.compression.codecs.coding import decode, encode
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
@@ -20,6 +19,7 @@ from fog_learning.core.registry import resolve_method
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.tree.graphs import metropolis, ring
+from fog_sim.standins.shares_ops import examples
 from support.few import few
 from support.inline import Inline
 

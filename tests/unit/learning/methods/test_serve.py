@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from fog_common.bus.base import Disconnected
 from fog_common.runtime.machine import Delivered, Send
 from fog_common.wire.serving.deployment import Deployment, TensorSpec
-from fog_lab.testbed.standins.sessions import standin_outputs
 from fog_learning.methods.serve.backlog import Caller
 from fog_learning.methods.serve.entry import KeptAnswer, Remembered
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferRequest, InferTensor
+from fog_sim.standins.sessions import standin_outputs
 from support.entry import SIGNATURE, HandWorker, desired, request
 
 

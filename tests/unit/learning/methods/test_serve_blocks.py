@@ -19,9 +19,9 @@ from fog_learning.serving.exits.confidence import confidence
 from fog_learning.serving.export.files import ExportFiles, model_files
 from fog_learning.serving.export.precision import with_float16, with_int8
 from fog_learning.serving.export.result import result_model
-from fog_learning.serving.export.trial import TrialSession
-from fog_learning.serving.inference.ops import Advance
-from fog_learning.serving.inference.passing import EARLY, WHOLE, PackedRows, RowEnds
+from fog_learning.serving.export.trial_run import TrialSession
+from fog_learning.serving.inference.op_table import Advance
+from fog_learning.serving.inference.split_messages import EARLY, WHOLE, PackedRows, RowEnds
 from support.exported import small_export, small_result
 from support.serving import serving_job
 

@@ -16,7 +16,7 @@ from fog_common.wire.serving.deployment import Deployment, Release
 from fog_common.wire.serving.split import NodeSplit, SegmentChain
 from fog_learning.methods.serve import chains, segment, split_entry
 from fog_learning.serving.inference.messages import InferRefusal
-from fog_learning.serving.inference.passing import FLIGHTS, WHOLE, Declined, LinkPing, LinkPong, Onward, PackedRows, RowEnds, Scores
+from fog_learning.serving.inference.split_messages import FLIGHTS, WHOLE, Declined, LinkPing, LinkPong, Onward, PackedRows, RowEnds, Scores
 from support.chain import BLOCKS, CHAIN, ENTRY, FIRST, LAST, SPARE, HandChain, answers, rows_request
 from support.few import draws
 

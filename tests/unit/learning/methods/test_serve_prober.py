@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fog_learning.methods.serve.prober import SAMPLES, Prober
-from fog_learning.serving.inference.passing import LinkPing
+from fog_learning.serving.inference.split_messages import LinkPing
 
 EVERY_S = 5.0
 

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
 from fog_common.wire.serving.deployment import TensorSpec
-from fog_learning.serving.inference.passing import NOT_FINITE, OPEN, RowEnds
 from fog_learning.serving.inference.segments import packed, unpacked
+from fog_learning.serving.inference.split_messages import NOT_FINITE, OPEN, RowEnds
 
 Row = tuple[int, bytes]
 ROW = st.just((OPEN, b"")) | st.tuples(st.integers(OPEN + 1, NOT_FINITE), st.binary(min_size=2, max_size=2))

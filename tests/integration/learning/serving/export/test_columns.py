@@ -33,15 +33,15 @@ from fog_learning.serving.export.result import result_model
 from fog_learning.serving.export.sample_inputs import model_rows
 from fog_learning.serving.export.scale import bake_scale
 from fog_learning.serving.export.source import export_source
-from fog_learning.serving.export.trial import TrialSession
-from fog_learning.serving.inference import computing
+from fog_learning.serving.export.trial_run import TrialSession
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array
 from fog_learning.serving.inference.checks import request_problem
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferRequest, InferTensors
-from fog_learning.serving.inference.ops import ShadowTrial
+from fog_learning.serving.inference.op_table import ShadowTrial
 from fog_learning.serving.inference.session import ModelSession
-from fog_learning.serving.onnx_backend import OnnxBackend
 from fog_learning.serving.providers.choice import Providers, Source
+from fog_learning.serving.runtime import model_ops
+from fog_learning.serving.runtime.onnx_backend import OnnxBackend
 from foglearn.prediction import input_arrays
 from support.exported import answer, small_export, small_result
 from support.serving import serving_job
@@ -111,7 +111,7 @@ def tensors(**changes: Any) -> InferTensors:
 
 
 def served(*requests: InferTensors) -> Any:
-    return computing.infer(None, "", {"session": session(), "argument": requests}, {"batch": 1})[0]["result"]
+    return model_ops.infer(None, "", {"session": session(), "argument": requests}, {"batch": 1})[0]["result"]
 
 
 @pytest.mark.parametrize("places", [tuple(range(len(COLUMNS))), (1, 3), (2,), (0, 5, 6)], ids=["all", "words", "time", "numbers"])
@@ -145,7 +145,7 @@ def test_joined_requests_by_name_get_their_own_answers_and_a_bad_one_spoils_no_o
     for answers in (served(good, other), served(good, other, tensors(volt=[1, None, 3]))[:2]):
         np.testing.assert_allclose(tensor_array(answers[0][0]), expected(), atol=1e-5)
         np.testing.assert_allclose(tensor_array(answers[1][0]), expected()[1:], atol=1e-5)
-    shadowed = computing.shadow(None, "", {"argument": ShadowTrial(good, "auto", 0.0, 0.0), "active": session(), "standby": session()}, {})[0][
+    shadowed = model_ops.shadow(None, "", {"argument": ShadowTrial(good, "auto", 0.0, 0.0), "active": session(), "standby": session()}, {})[0][
         "result"
     ]
     assert shadowed.agreed == 1.0
@@ -212,7 +212,7 @@ def test_a_pushed_model_takes_and_gives_strings_on_the_cpu():
     graph, signature = OnnxBackend(job_from(serving_job()), {}, 1).open(files.whole, files.export, 1 << 20), files.export.signature
     assert Providers(None, ["cuda"], pytest.fail).offer(graph, Source(bytes, files.export, 2, {})) is graph
     loaded, asked = ModelSession(graph, Release(1, files.export), 2), (array_tensor(signature.inputs[0], input_arrays([["a", "b"]], signature)[0]),)
-    answers = computing.infer(None, "", {"session": loaded, "argument": [asked, asked]}, {"batch": 1})[0]["result"]
+    answers = model_ops.infer(None, "", {"session": loaded, "argument": [asked, asked]}, {"batch": 1})[0]["result"]
     assert [tensor_array(output).tolist() for (output,) in answers] == [[["bär", "?"]]] * 2
     trial = {"argument": ShadowTrial(asked, "class", 0.0, 0.0), "active": loaded, "standby": loaded}
-    assert computing.shadow(None, "", trial, {})[0]["result"].agreed == 1.0
+    assert model_ops.shadow(None, "", trial, {})[0]["result"].agreed == 1.0

@@ -11,7 +11,7 @@ from transformers.models.rt_detr.modeling_rt_detr import RTDetrMultiscaleDeforma
 
 from fog_learning.serving.export.graph import OPSET
 from fog_learning.serving.export.tracing import exported
-from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.export.trial_run import TrialSession
 
 
 class Attention(torch.nn.Module):

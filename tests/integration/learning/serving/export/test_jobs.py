@@ -23,7 +23,7 @@ from fog_learning.models import resolve_model
 from fog_learning.models.build import build
 from fog_learning.serving.export.evaluation import RawRows, metrics
 from fog_learning.serving.export.source import export_source
-from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.export.trial_run import TrialSession
 from fog_learning.training.backends.torch import TorchBackend
 from fog_sim import worker
 from support.exported import answer, small_result, with_card

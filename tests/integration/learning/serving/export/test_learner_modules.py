@@ -20,7 +20,7 @@ from fog_learning.serving.export.files import ExportFiles
 from fog_learning.serving.export.learner import exported_files
 from fog_learning.serving.export.learner_classes import scored_classes
 from fog_learning.serving.export.torch_outputs import lists_of_rows, named_tensors, unserved
-from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.export.trial_run import TrialSession
 from fog_learning.serving.export.writing import write
 from fog_learning.training.torch_learner.example_input import batch_inputs
 from support.exported_learners import Given

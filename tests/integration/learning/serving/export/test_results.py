@@ -27,7 +27,7 @@ from fog_learning.serving.export.precision import with_float16, with_int8
 from fog_learning.serving.export.result import result_model
 from fog_learning.serving.export.scale import bake_scale
 from fog_learning.serving.export.source import export_source
-from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.export.trial_run import TrialSession
 from support.exported import answer, small_export, small_result, with_card
 from support.source_results import written
 

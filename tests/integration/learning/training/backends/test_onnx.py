@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.export.trial_run import TrialSession
 from fog_learning.serving.inference.session import feed_of
 from fog_sim.costs import torch_backend
 from support.exported import small_export

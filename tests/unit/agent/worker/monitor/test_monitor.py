@@ -21,9 +21,9 @@ from fog_agent.worker.monitor.training_snapshot import frozen_copy
 from fog_agent.worker.request_errors import HttpError
 from fog_common.wire.serving.deployment import Deployment, Release
 from fog_common.wire.serving.monitoring import LabelCounts
-from fog_learning.serving.inference.answered import AnsweredSample
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.messages import InferTensor
+from fog_learning.serving.inference.request_sample import AnsweredSample
 from fog_learning.serving.inference.scores import softmax
 from fog_learning.training.captured import CAPTURED
 from fog_learning.training.learner import Context

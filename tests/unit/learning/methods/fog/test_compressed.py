@@ -15,13 +15,13 @@ from fog_common.runtime.machine import Blob, Command, Delivered, Event, Peer
 from fog_common.wire.facts import NodeLink
 from fog_lab.campaigns.carried import CarryBook
 from fog_lab.campaigns.vectors import BUFFER, TOLERANCE, VectorBook
-from fog_lab.testbed.standins.shares_ops import examples
 from fog_learning.compression.codecs.coding import decode, encode
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.registry import resolve_method
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.tree.messages import Call, Contribution, LeanCall, ModelWay
+from fog_sim.standins.shares_ops import examples
 from support import coded_schedules
 from support.coded_schedules import CodedSchedule, arrays_of, value_of
 from support.few import few

@@ -11,13 +11,13 @@ from msgspec.structs import replace
 from fog_common.errors import OpError
 from fog_common.runtime.machine import Numbers, Peer
 from fog_common.wire.control.slots import Slots
-from fog_lab.testbed.standins.shares_ops import OPS, accuracy, flat, gain
 from fog_learning.core.anomaly_scores import scores_part
 from fog_learning.core.evaluation_sums import OWN, federated_numbers, regression_part
 from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.core.source_contributions import by_slot
 from fog_learning.job.sections import Evaluation, JobFile
 from fog_learning.protocols.tree.evaluation import EvaluationSums
+from fog_sim.standins.shares_ops import OPS, accuracy, flat, gain
 from support.few import few
 from support.fog_runs import job, run, weights_of
 from support.schedules import Faults, Schedule

@@ -11,9 +11,9 @@ from fog_common.runtime.machine import (
     Joined,
     Send,
 )
-from fog_lab.testbed.standins.shares_ops import OPS, flat, shares
 from fog_learning.core.registry import resolve_method
 from fog_learning.protocols.tree.messages import Call, Neighbours, Passed, PassOn
+from fog_sim.standins.shares_ops import OPS, flat, shares
 from support.few import few
 from support.fog_runs import Watch, job, run, weights_of
 from support.schedules import Faults, Schedule, Seat

@@ -12,7 +12,6 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.wire.control.slots import Slots
-from fog_lab.testbed.standins.shares_ops import OPS, examples, gain
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.participation import EXPLORE_EVERY, Participation
 from fog_learning.protocols.rounds.sampling import ClientSampler, Showing, chances, draw, gains
@@ -20,6 +19,7 @@ from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.tree.intake import Intake
 from fog_learning.protocols.tree.messages import Ready
 from fog_learning.protocols.tree.places import Places
+from fog_sim.standins.shares_ops import OPS, examples, gain
 from support import fedavg_steps, fog_runs
 from support.few import few
 from support.schedules import Faults, Schedule

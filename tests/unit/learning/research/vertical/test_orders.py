@@ -8,9 +8,9 @@ import pytest
 
 from fog_common.runtime.machine import Failed, Finish, Ran, Run, Send
 from fog_common.wire.control.slots import Slots
-from fog_lab.testbed.standins.integers import StandinBackend
-from fog_lab.testbed.standins.vertical import trained
 from fog_learning.job.sections import Data, Evaluation, JobFile, Train
+from fog_sim.standins.integers import StandinBackend
+from fog_sim.standins.vertical import trained
 from support.few import few
 from support.storm import Storm
 

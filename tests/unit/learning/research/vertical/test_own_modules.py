@@ -122,7 +122,7 @@ def test_losses_and_predictions_are_those_of_the_network_in_one_piece(tmp_path: 
 def test_dropout_repeats_after_a_crash_and_is_off_in_evaluation_and_export(tmp_path: Path, method: dict[str, Any]) -> None:
     from fog_learning.serving.export.module import write_sources
     from fog_learning.serving.export.result import result_model
-    from fog_learning.serving.export.trial import TrialSession
+    from fog_learning.serving.export.trial_run import TrialSession
 
     job, backend = started(tmp_path, "Dropping", method)
     calm, crashing = Inline(job, backend, 2), Inline(job, backend, 2)

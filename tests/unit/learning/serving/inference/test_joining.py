@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fog_learning.serving.export.trial import TrialSession
-from fog_learning.serving.inference.advancing import joined_blocks
+from fog_learning.serving.export.trial_run import TrialSession
+from fog_learning.serving.runtime.block_ops import joined_blocks
 from support.exported import small_export
 
 

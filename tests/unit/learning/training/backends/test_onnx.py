@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from fog_agent.worker import hosting
 from fog_common.wire.data.inputs import Scale
 from fog_common.wire.serving.deployment import ShadowCounts, Signature, TensorSpec
-from fog_learning.serving.export.trial import TrialSession
+from fog_learning.serving.export.trial_run import TrialSession
 from fog_learning.serving.inference.messages import InferRequest, InferTensor
 from fog_learning.serving.inference.session import feed_of
 from support.entry import SIGNATURE, HandWorker, request

@@ -8,8 +8,8 @@ from array import array
 import pytest
 
 from fog_common.errors import OpError, WireError
-from fog_lab.testbed.standins.integers import StandinBackend, Value, examples, expected
 from fog_learning.job.sections import JobFile
+from fog_sim.standins.integers import StandinBackend, Value, examples, expected
 
 JOB = JobFile(name="chaos", method={"name": "fedavg"}, model={"name": "mlp"})
 

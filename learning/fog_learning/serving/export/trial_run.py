@@ -24,8 +24,8 @@ from fog_learning.serving.export.declarations import read_input
 from fog_learning.serving.export.scale import SCALE_INPUTS
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
+from fog_learning.serving.inference.onnx_sessions import runtime_session
 from fog_learning.serving.inference.session import TRIAL_WORD
-from fog_learning.serving.onnx_backend import runtime_session
 
 _RENAMED: Final = {"FP16": "float16", "FP32": "float", "FP64": "double", "BYTES": "string"}
 _TYPES: Final[dict[str, Datatype]] = {f"tensor({_RENAMED.get(name, name.lower())})": name for name in get_args(Datatype)}

@@ -24,7 +24,7 @@ from fog_common.wire.serving.deployment import Export, Signature, TensorSpec
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.serving.inference.messages import InferTensor, InferTensors
 from fog_learning.serving.inference.session import Feed, Runnable, Terminable, feed_of
-from fog_learning.serving.session_backend import SessionBackend
+from fog_learning.serving.runtime.backend import SessionBackend
 
 RUN_S: Final = 0.001
 

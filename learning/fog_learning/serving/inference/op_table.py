@@ -22,7 +22,7 @@ from msgspec import Struct
 
 from fog_learning.core.op import Arguments, Op, Work
 from fog_learning.serving.inference.messages import InferTensors
-from fog_learning.serving.inference.passing import PackedRows, RowEnds
+from fog_learning.serving.inference.split_messages import PackedRows, RowEnds
 
 AgreeBy = Literal["auto", "class", "value"]
 
@@ -59,8 +59,8 @@ def _flops(work: Work, numbers: Arguments) -> float:
     return float(numbers["flops"])
 
 
-_MODULE: Final = "fog_learning.serving.inference.computing"
-_BLOCKS: Final = "fog_learning.serving.inference.advancing"
+_MODULE: Final = "fog_learning.serving.runtime.model_ops"
+_BLOCKS: Final = "fog_learning.serving.runtime.block_ops"
 INFERENCE_OPS: Final = (
     Op(name="load", function=f"{_MODULE}:load", family="load", engine="onnx", flops=_flops, files=True),
     Op(name="infer", function=f"{_MODULE}:infer", family="infer", engine="onnx", flops=_flops),

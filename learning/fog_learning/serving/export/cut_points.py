@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from fog_common.errors import ConfigError
 from fog_common.wire.serving.deployment import Border, Signature, TensorSpec
 from fog_learning.serving.export.scale import SCALE_INPUTS
-from fog_learning.serving.export.trial import ROWS, TrialSession, drawn_inputs
+from fog_learning.serving.export.trial_run import ROWS, TrialSession, drawn_inputs
 
 
 class Chain:

@@ -35,8 +35,8 @@ from fog_lab.papers.inference.split_setting import (
 )
 from fog_lab.papers.inference.split_world import entry_cut
 from fog_learning.core.arrays import Array
-from fog_learning.serving.export.trial import TrialSession
-from fog_learning.serving.inference.cutting import block_flops
+from fog_learning.serving.export.trial_run import TrialSession
+from fog_learning.serving.inference.split_settings import block_flops
 from foglearn.client import Client
 from foglearn.demo.bad_network import HOST, Proxy, ProxyLink
 from foglearn.files import upload

@@ -1,4 +1,4 @@
-"""ONNX Runtime on the CPU, and the offer of its graphs to accelerators. Imports neither torch nor the package `onnx`."""
+"""Sessions of ONNX Runtime that read no other file and log nothing. Imports neither torch nor the package `onnx`."""
 
 from __future__ import annotations
 
@@ -12,19 +12,13 @@ import onnxruntime
 from numpy.typing import NDArray
 
 from fog_common.errors import OpError
-from fog_common.wire.serving.deployment import Export
 from fog_common.wire.text import printable
-from fog_learning.data.requests.served_columns import fits
-from fog_learning.serving.inference.checks import has_varying_cost
-from fog_learning.serving.inference.session import BadRun, Feed, Runnable, Terminable
-from fog_learning.serving.session_backend import SessionBackend, modelled_seconds
+from fog_learning.serving.inference.session import BadRun, Feed, Terminable
 
 FATAL: Final = 4
 """Level of the runtime's own log, whose errors may quote inputs."""
 _OPERATOR: Final = re.compile(r"while running (\w+) node\. Name:'([^']*)'")
 """Type and name of the operator in an error of the runtime."""
-PLANNED_ROW_BYTES: Final = 500_000
-"""The runtime's planned allocation saves a small model time, but takes the memory of a batch twice."""
 RUNTIME_NAMES: Final = {"tensorrt": "TensorrtExecutionProvider", "cuda": "CUDAExecutionProvider", "openvino": "OpenVINOExecutionProvider"}
 
 
@@ -56,24 +50,6 @@ def runtime_session(content: bytes, threads: int = 1, memory_bytes: int = 0, *, 
     session = onnxruntime.InferenceSession(content, options, [*providers, "CPUExecutionProvider"], enable_fallback=0, read_config_from_model=0)
     session._model_bytes = None  # the runtime keeps the whole file only to fall back to another provider
     return session
-
-
-class OnnxBackend(SessionBackend):
-    def built_providers(self) -> list[str]:
-        return built_providers()
-
-    def open(self, content: bytes, export: Export, run_bytes: int) -> Runnable:
-        options = session_options(self._threads, export.memory_bytes + run_bytes if has_varying_cost(export.signature) else 0)
-        if export.memory and export.memory.row_bytes > PLANNED_ROW_BYTES:
-            options.enable_mem_pattern = False
-        session = runtime_session(content, options=options)
-        shapes = {each.name: [size if isinstance(size, int) else -1 for size in each.shape] for each in session.get_inputs()}
-        for spec in export.signature.inputs:
-            if spec.name not in shapes:
-                raise OpError(f"it has no input {spec.name!r}, which the signature names")
-            if shapes[spec.name] and not fits(spec.shape, shapes[spec.name]):
-                raise OpError(f"its input {spec.name!r} has shape {shapes[spec.name]}, the signature says {list(spec.shape)}")
-        return CpuGraph(session, modelled_seconds(export) if self._simulated else None)
 
 
 class CpuGraph:

@@ -18,8 +18,8 @@ from fog_common.wire.serving.deployment import TensorSpec
 from fog_common.wire.serving.split import ChainKeys
 from fog_common.wire.types import Text, Whole
 from fog_learning.core.costs.cut_codecs import CutCodec
-from fog_learning.serving.inference.cutting import Coding, row_bytes
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
+from fog_learning.serving.inference.split_settings import Coding, row_bytes
 
 FLIGHTS: Final = 16
 """Most flights of one entry at a time."""

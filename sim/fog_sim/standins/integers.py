@@ -3,7 +3,7 @@
 A value is an `array('q')` of `size` numbers. `train` adds `gain(slot, round)` to each, `examples(slot)` is its
 weight, `mean` divides and rounds down: a job without losses ends with `expected(rounds, slots)`. A consensus among neighbours
 (`pair`, `mix`, `settle`) that has come to an end gives the same number as `mean`. Ops of one model over several sources are digests
-(fog_lab.testbed.standins.vertical).
+(fog_sim.standins.vertical).
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from fog_common.errors import OpError, WireError
 from fog_common.telemetry.node_speed import Speed
 from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
 from fog_common.wire.data.inputs import ExampleSet, Inputs
-from fog_lab.testbed.standins import vertical
 from fog_learning.core.anomaly_scores import scores_part
 from fog_learning.core.evaluation_sums import regression_part
 from fog_learning.job.sections import JobFile
 from fog_learning.strategies.commands import add_each
+from fog_sim.standins import vertical
 
 MAGIC: Final = b"standin1"
 _HEAD: Final = struct.Struct("<8sqq")

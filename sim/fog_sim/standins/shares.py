@@ -12,10 +12,10 @@ from fog_common.errors import OpError
 from fog_common.telemetry.node_speed import Speed
 from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
 from fog_common.wire.data.inputs import ExampleSet, Inputs
-from fog_lab.testbed.standins.shares_ops import OPS
 from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile
 from fog_learning.strategies.commands import add_each
+from fog_sim.standins.shares_ops import OPS
 
 
 class SharesBackend:

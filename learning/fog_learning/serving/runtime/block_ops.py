@@ -1,4 +1,4 @@
-"""The functions of the ops on blocks (fog_learning.serving.inference.ops), for any runtime."""
+"""The functions of the ops on blocks (fog_learning.serving.inference.op_table), for any runtime."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from fog_common.wire.serving.deployment import Export, Release, StoredFile
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.serving.inference.arrays import values_problem
-from fog_learning.serving.inference.computing import load_failure
-from fog_learning.serving.inference.ops import Advance
-from fog_learning.serving.inference.passing import FAILED, NOT_FINITE, OPEN, RowEnds
+from fog_learning.serving.inference.op_table import Advance
 from fog_learning.serving.inference.segments import Advanced, BlockGraphs, Rows, SegmentSession, as_bytes, joined, packed, unpacked
 from fog_learning.serving.inference.session import Runnable, Terminable, scale_feed
+from fog_learning.serving.inference.split_messages import FAILED, NOT_FINITE, OPEN, RowEnds
 from fog_learning.serving.providers.choice import Source
-from fog_learning.serving.session_backend import SessionBackend
+from fog_learning.serving.runtime.backend import SessionBackend
+from fog_learning.serving.runtime.model_ops import load_failure
 
 GRAPH: Final = 7
 """Field of ModelProto."""

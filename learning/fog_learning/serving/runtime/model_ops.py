@@ -1,4 +1,4 @@
-"""The functions of the ops of serving (fog_learning.serving.inference.ops), for any runtime."""
+"""The functions of the ops of serving (fog_learning.serving.inference.op_table), for any runtime."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from fog_learning.serving.inference.arrays import array_tensor, holds_nan, value
 from fog_learning.serving.inference.checks import request_problem
 from fog_learning.serving.inference.media import media_rows
 from fog_learning.serving.inference.messages import InferRefusal, InferRequest, InferTensor, InferTensors
-from fog_learning.serving.inference.ops import ShadowResult, ShadowTrial
+from fog_learning.serving.inference.op_table import ShadowResult, ShadowTrial
 from fog_learning.serving.inference.session import BadRun, Feed, ModelSession, Terminable, scale_feed
 from fog_learning.serving.providers.choice import Source
-from fog_learning.serving.session_backend import SessionBackend
+from fog_learning.serving.runtime.backend import SessionBackend
 
 TIMED_PAIRS: Final = 9
 TIMING_S: Final = 0.02
