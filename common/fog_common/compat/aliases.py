@@ -32,104 +32,138 @@ def _moved(old: str, new: str, names: str) -> dict[str, str]:
 
 
 MODULES: Final[dict[str, str]] = {
+    "fog_agent.process": "fog_agent.daemon",
     **_moved("fog_agent", "fog_agent.commands", "check install"),
     **_moved(
         "fog_agent",
         "fog_agent.daemon",
-        "assignments core effects exchange file_cache identity:certificate link:link_probes link_monitor node presence:heartbeat_timing process "
+        "assignments core effects exchange:messaging file_cache identity:certificate link:link_probes link_monitor node presence:heartbeat_timing "
         "progress:transfer_progress remains:job_cleanup scrape:metrics_page stats_desk:core supervised:supervised_job supervisor "
         "warden:supervisor",
     ),
-    "fog_agent.state": "fog_agent.daemon.node.state",
-    **_moved("fog_agent", "fog_agent.daemon.process", "spawner spawning:forked"),
-    **_moved("fog_agent", "fog_agent.shared", "config module_trust policy traffic:traffic_budget training_policy"),
-    **_moved("fog_agent", "fog_agent.worker", "devices http monitor opqueue store:checkpoint_store"),
-    "fog_agent.tether": "fog_common.system.tether",
+    "fog_agent.state": "fog_agent.daemon.node.state_folder",
+    **_moved("fog_agent", "fog_agent.shared", "config module_trust policy spawning:spawner_connection traffic:traffic_budget training_policy"),
+    **_moved("fog_agent", "fog_agent.worker", "devices http monitor opqueue:op_queue spawner store:checkpoint_store"),
+    "fog_agent.tether": "fog_common.system.die_with_parent",
     **_moved("fog_agent.devices", "fog_agent.worker.devices", "door:gateway forms:formats"),
-    "fog_agent.http.ports": "fog_agent.daemon.node.state",
+    "fog_agent.http.ports": "fog_agent.daemon.node.state_folder",
     "fog_agent.http.config": "fog_agent.shared.http_config",
     "fog_agent.http.errors": "fog_agent.worker.request_errors",
-    **_moved("fog_agent.http", "fog_agent.worker.http", "app:routes columns:request inference:worker_interface"),
+    **_moved("fog_agent.http", "fog_agent.worker.http", "app:routes columns:request inference:worker_interface values:json_tensors"),
     **_moved("fog_agent.identity", "fog_agent.commands", "asking:enrolment join"),
     "fog_agent.monitor.command": "fog_agent.commands.capture",
-    "fog_agent.monitor.config": "fog_agent.shared.capture_config",
-    **_moved("fog_agent.monitor", "fog_agent.worker.monitor", "drift:drift_tracker frozen:training_snapshot store:capture_store"),
+    **_moved("fog_agent.monitor", "fog_agent.shared", "config:capture_config store:capture_store"),
+    **_moved("fog_agent.monitor", "fog_agent.worker.monitor", "comparison:label_comparison drift:drift_tracker frozen:training_snapshot"),
+    "fog_agent.node.providers": "fog_agent.commands.provider_check",
+    **_moved(
+        "fog_agent.node",
+        "fog_agent.daemon.node",
+        "contents:dataset_contents ledgers:privacy_ledgers logfile:worker_logs short_child:run_in_child state:state_folder",
+    ),
     **_moved("fog_agent.node", "fog_agent.shared", "probes:hardware_probes state_files withheld_errors"),
-    "fog_agent.process.warm": "fog_agent.daemon.process.workers",
-    **_moved("fog_agent.worker", "fog_agent.shared", "error_filter frames pipe"),
+    **_moved("fog_agent.process", "fog_agent.daemon", "warm:worker_processes workers:worker_processes"),
+    "fog_agent.process.forked": "fog_agent.shared.spawner_connection",
+    "fog_agent.process.spawner": "fog_agent.worker.spawner",
+    **_moved("fog_agent.worker", "fog_agent.shared", "error_filter frames:pipe_frames pipe"),
     **_moved(
         "fog_agent.worker",
         "fog_agent.worker",
-        "diary:log_lines disk:checkpoint_store figures:counters folder:durable_folder heap:threads keeping:personalised_model lanes:op_threads "
-        "odometer:counters rally:message_cost saving:checkpoint_queue speed:threads store:checkpoint_store tickets:pending_requests unnamed:core "
-        "warrant:table_trust",
+        "backends:backend_choice diary:log_lines disk:checkpoint_store figures:counters folder:durable_folder heap:threads "
+        "keeping:personalised_model lanes:op_threads log_folder:task_log_folder odometer:counters opqueue:op_queue rally:message_cost "
+        "saving:checkpoint_queue speed:threads store:checkpoint_store tickets:pending_requests unnamed:core warrant:table_trust",
     ),
     "fog_common.program": "fog_common.system",
     "fog_common.envelope": "fog_common.cli.json_envelope",
     **_moved("fog_common", "fog_common.compat", "aliases backports deprecation formats"),
-    **_moved("fog_common", "fog_common.config", "editing field_docs mismatch openings:empty_keys"),
+    **_moved("fog_common", "fog_common.config", "editing field_docs mismatch:validation openings:empty_keys"),
     "fog_common.signing": "fog_common.crypto.code_signing",
     **_moved("fog_common", "fog_common.runtime", "effects machine table:placement_table"),
     **_moved("fog_common", "fog_common.runtime.checkpoints", "saves:record shelf:index"),
-    **_moved("fog_common", "fog_common.runtime.delivery", "acks:outbox mail:outbox unheard:undelivered"),
+    **_moved("fog_common", "fog_common.runtime.delivery", "acks:unacknowledged mail:unacknowledged unheard:undelivered"),
     "fog_common.host": "fog_common.runtime.host.host",
     **_moved("fog_common", "fog_common.runtime.replicas", "copies:replication fetches"),
     **_moved("fog_common", "fog_common.system", "notify:systemd_notify quiet:quiet_exporter"),
-    **_moved("fog_common", "fog_common.telemetry", "exposition metrics pages"),
+    **_moved("fog_common", "fog_common.telemetry", "exposition metrics pages:http_server"),
     "fog_common.facts": "fog_common.wire.facts",
-    **_moved("fog_common.bus", "fog_common.bus", "bell:line seat:line"),
-    "fog_common.energy.radios": "fog_common.energy.hardware",
+    **_moved(
+        "fog_common.bus",
+        "fog_common.bus",
+        "bell:shared_state client:paho_client line:shared_state meter:link_meter seat:shared_state sendqueue:send_queue",
+    ),
+    **_moved("fog_common.energy", "fog_common.energy", "guarded:guarded_reader radios:hardware tail:radio_tail"),
     "fog_common.energy.sysfs": "fog_common.system.sysfs",
+    **_moved(
+        "fog_common.files", "fog_common.files", "check:digest_check piece:chunk_transfer project:project_archive sealed:sealed_chunks sending:sender"
+    ),
+    **_moved(
+        "fog_common.identity",
+        "fog_common.identity",
+        "calls:signed_requests files:pem_files findings:certificate_check invitation:enrolment_token parcels:envelopes roles:interfaces",
+    ),
     "fog_common.program.broker": "fog_common.bus.address",
     **_moved(
         "fog_common.program", "fog_common.cli", "envelope:json_envelope extras guard:error_exit heat_map streams:standard_streams usage:help_text"
     ),
     "fog_common.program.version": "fog_common.compat.version",
-    "fog_common.program.spill": "fog_common.files.spill",
+    "fog_common.program.spill": "fog_common.files.spill_to_disk",
     **_moved(
         "fog_common.program",
         "fog_common.system",
-        "child:child_process durable:durable_files errand:guarded_calls notify:systemd_notify repeats:log_throttle sizes:bounded_reads "
-        "units:systemd_units",
+        "child:child_process disk:disk_full durable:durable_files errand:guarded_calls notify:systemd_notify repeats:log_throttle "
+        "sizes:bounded_reads tether:die_with_parent units:systemd_units",
     ),
-    **_moved("fog_common.runtime", "fog_common.runtime", "table:placement_table walk:ref_traversal"),
+    **_moved(
+        "fog_common.runtime", "fog_common.runtime", "collecting:personalised_models requests:serving_events table:placement_table walk:ref_traversal"
+    ),
     **_moved(
         "fog_common.runtime",
         "fog_common.runtime.checkpoints",
-        "checkpoint_index:index closed:closed_rounds closed_rounds collecting:personalised_models personalised_models saves:record shelf:index "
-        "spool task_log",
+        "checkpoint_index:index closed:closed_rounds closed_rounds saves:record shelf:index spool task_log",
     ),
     **_moved(
         "fog_common.runtime",
         "fog_common.runtime.delivery",
-        "acks:outbox consent_gate gate:consent_gate mail:outbox outbox recent_blobs sessions:ingress_sessions undelivered unheard:undelivered",
+        "acks:unacknowledged consent_gate gate:consent_gate mail:unacknowledged outbox:unacknowledged recent_blobs sessions:ingress_sessions "
+        "undelivered unheard:undelivered",
     ),
     **_moved(
         "fog_common.runtime",
         "fog_common.runtime.host",
-        "barrier computes:host host_state:state hosted:state inbound outbound parked:state past:task placing reception:serving serving "
-        "silence:state states:host stepping stimuli:state sweep task",
+        "barrier computes:host host_state:state hosted:state inbound outbound parked:state past:task placing:placement_changes reception:serving "
+        "serving silence:state states:host stepping stimuli:state sweep:garbage_collection task",
     ),
     **_moved(
         "fog_common.runtime",
         "fog_common.runtime.replicas",
         "copies:replication delta_replicas:deltas fetches lean:deltas patience:timeouts replication timeouts",
     ),
-    **_moved("fog_common.runtime", "fog_common.wire.control", "faults:failed_rounds peers slots"),
+    **_moved("fog_common.runtime", "fog_common.wire.control", "faults:op_failures peers slots"),
     **_moved("fog_common.sealing", "fog_common.crypto", "cipher primitives processor:aes_support"),
-    **_moved("fog_common.transfer", "fog_common.transfer", "owed:receiver pace:casting unopened:endpoint"),
+    "fog_common.sealing.grants": "fog_common.sealing.signed_tables",
+    **_moved("fog_common.telemetry", "fog_common.telemetry", "pages:http_server requests:inference_counters speed:node_speed"),
+    **_moved(
+        "fog_common.transfer",
+        "fog_common.transfer",
+        "answers:ack_handling casting:broadcast guests:unknown_senders leftovers:resumable_blobs letters:messages owed:receiver pace:broadcast "
+        "sizing:frame_sizes unopened:endpoint window:number_sets",
+    ),
     "fog_common.wire.speakers": "fog_common.runtime.message_permissions",
+    "fog_common.wire.planes": "fog_common.wire.byte_counters",
     **_moved(
         "fog_common.wire",
         "fog_common.wire.control",
-        "findings:preflight_findings heartbeat_delta held:retained_jobs link logs messages own_models:personalised_models pairs:pair_matrix "
-        "parts:fragments table_delta usage",
+        "findings:preflight_findings heartbeat_delta held:retained_jobs link:link_report logs messages own_models:personalised_models "
+        "pairs:pair_matrix parts:fragments table_delta usage",
     ),
     **_moved("fog_common.wire", "fog_common.wire.data", "anomalies consent contents data_stats inputs media windows"),
     **_moved("fog_common.wire", "fog_common.wire.files", "modules pieces:chunks projects"),
     **_moved("fog_common.wire", "fog_common.wire.security", "enrolment grant:job_key privacy proofs:signatures"),
     **_moved("fog_common.wire", "fog_common.wire.serving", "devices monitoring split"),
-    **_moved("fog_common.wire.api", "fog_common.wire.api", "classes:class_metrics rows:row_movement shown:json_form verbs:requests"),
+    **_moved(
+        "fog_common.wire.api",
+        "fog_common.wire.api",
+        "classes:class_metrics loops:retraining rows:row_movement shown:json_form trust:access_control verbs:requests",
+    ),
     **_moved("fog_coordinator", "fog_coordinator", "accounts:telemetry lifecycle:jobs models:registry reading:api"),
     "fog_coordinator.budgets": "fog_coordinator.jobs.budgets",
     "fog_coordinator.alike": "fog_coordinator.preflight.consistency",
@@ -216,12 +250,11 @@ MODULES: Final[dict[str, str]] = {
     "fog_learning.reinforcement": "fog_learning.research.marl.ops",
     **_moved("fog_learning", "fog_learning.serving", "exits export inference providers"),
     "fog_learning.backend": "fog_learning.training.backends",
-    **_moved(
-        "fog_learning.backend", "fog_lab.testbed.standins", "shares shares_ops standin:integers standin_joint:vertical standin_sessions:sessions"
-    ),
     **_moved("fog_learning.backend", "fog_learning.core", "arrays:array_backend base:backend"),
-    **_moved("fog_learning.backend", "fog_learning.serving", "exports:export_backend onnx:onnx_backend sessions:session_backend"),
+    "fog_learning.backend.exports": "fog_learning.serving.export.backend",
+    **_moved("fog_learning.backend", "fog_learning.serving.runtime", "onnx:onnx_backend sessions:backend"),
     **_moved("fog_learning.backend", "fog_learning.training.backends", "columns:preflight rows:row_sources stored:base_weights trial:preflight"),
+    **_moved("fog_learning.backend", "fog_sim.standins", "shares shares_ops standin:integers standin_joint:vertical standin_sessions:sessions"),
     "fog_learning.buffered.coding": "fog_learning.compression.channel",
     **_moved("fog_learning.buffered", "fog_learning.protocols.buffered", "stepping:server turns:server"),
     "fog_learning.choosing.checks": "fog_learning.compression.descriptor",
@@ -247,7 +280,7 @@ MODULES: Final[dict[str, str]] = {
         "asked:prediction_inputs bare:prediction_inputs dataframes given:dataframes prediction_inputs served_columns",
     ),
     **_moved("fog_learning.data", "fog_learning.data.series", "by_time:holdout windows"),
-    **_moved("fog_learning.data", "fog_learning.data.splits", "arrivals exit_holdout partition public views"),
+    **_moved("fog_learning.data", "fog_learning.data.splits", "arrivals exit_holdout public views"),
     **_moved(
         "fog_learning.data",
         "fog_learning.data.tables",
@@ -260,10 +293,16 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_learning.export",
         "fog_learning.serving.export",
-        "anomalies:result classifiers:pushed columns:scale limits:plan names:pushed rating:evaluation rows:sample_inputs strings:screening",
+        "anomalies:result borders:cut_points classifiers:pushed columns:scale limits:plan names:pushed rating:evaluation rows:sample_inputs "
+        "strings:screening trial:trial_run",
     ),
     "fog_learning.inference.columns": "fog_learning.data.requests.served_columns",
-    **_moved("fog_learning.inference", "fog_learning.serving.inference", "joining:advancing texts:messages"),
+    **_moved(
+        "fog_learning.inference",
+        "fog_learning.serving.inference",
+        "answered:request_sample cutting:split_settings ops:op_table passing:split_messages texts:messages",
+    ),
+    **_moved("fog_learning.inference", "fog_learning.serving.runtime", "advancing:block_ops computing:model_ops joining:block_ops"),
     "fog_learning.job.reading": "fog_learning.core.job_reader",
     **_moved(
         "fog_learning.job", "fog_learning.core.job_checks", "anomalies effects:unused_keys learner_checks:learner metrics startable train_options"
@@ -333,6 +372,15 @@ MODULES: Final[dict[str, str]] = {
     ),
     **_moved("fog_learning.rounds", "fog_learning.strategies", "batching:commands merging:commands"),
     "fog_learning.serving.drift": "fog_learning.serving.drift_statistics",
+    "fog_learning.serving.export_backend": "fog_learning.serving.export.backend",
+    **_moved("fog_learning.serving", "fog_learning.serving.runtime", "onnx_backend session_backend:backend"),
+    **_moved("fog_learning.serving.export", "fog_learning.serving.export", "borders:cut_points trial:trial_run"),
+    **_moved(
+        "fog_learning.serving.inference",
+        "fog_learning.serving.inference",
+        "answered:request_sample cutting:split_settings ops:op_table passing:split_messages",
+    ),
+    **_moved("fog_learning.serving.inference", "fog_learning.serving.runtime", "advancing:block_ops computing:model_ops"),
     **_moved("fog_learning.star", "fog_learning.compression", "server_coding:channel trainer_coding:channel"),
     "fog_learning.star.settings": "fog_learning.core.round_settings",
     **_moved(
@@ -344,7 +392,7 @@ MODULES: Final[dict[str, str]] = {
     **_moved("fog_learning.tables", "fog_learning.data.tables.reader", "dialect:delimited limits:source"),
     "fog_learning.training.counts": "fog_learning.core.class_counts",
     "fog_learning.training.segments": "fog_learning.research.segments",
-    **_moved("fog_learning.training", "fog_learning.training", "restoring:learner supervised:local_loop"),
+    **_moved("fog_learning.training", "fog_learning.training", "pacing:throttling restoring:learner supervised:local_loop"),
     **_moved("fog_learning.training", "fog_learning.training.dp", "dp_sgd:sgd row_isolation row_norms"),
     **_moved(
         "fog_learning.training",
@@ -363,7 +411,7 @@ MODULES: Final[dict[str, str]] = {
     ),
     **_moved("fog_sim", "fog_lab", "campaign:campaigns experiments:papers"),
     "fog_sim.chaos": "fog_lab.campaigns.chaos",
-    **_moved("fog_sim", "fog_lab.testbed", "bad_link secure_sum standins"),
+    **_moved("fog_sim", "fog_lab.testbed", "bad_link secure_sum"),
     **_moved("fog_sim.campaign", "fog_lab.campaigns", "books:oracles rows:moving_rows"),
     **_moved("fog_sim.experiments", "fog_lab.papers.attacks", "hostile leakage leakage_attacks"),
     **_moved(
@@ -402,12 +450,14 @@ MODULES: Final[dict[str, str]] = {
     **_moved("fogctl", "fogctl.verbs", "doctor methods models nodes topology validate"),
     **_moved("fogctl", "foglearn", "client files fleet following inference module_source:registry result settings signer:client silence:client"),
     **_moved("fogctl", "foglearn.fleet", "local_fleet tap"),
-    **_moved("fogctl.fleet", "fog_lab.testbed", "testbed:split_fleet tls_fleet"),
+    "fogctl.fleet.testbed": "fog_lab.papers.inference.split_fleet",
+    "fogctl.fleet.tls_fleet": "fog_lab.testbed.tls_fleet",
     **_moved("fogctl.fleet", "foglearn.demo", "loop_demo:retraining_loop proxy:bad_network unequal:unequal_fleet"),
     "fogctl.show.rows": "fogctl.show.row_movement",
     "fogctl.verbs.push": "fogctl.verbs.registry",
     **_moved("foglearn", "foglearn", "module_source:registry signer:client silence:client"),
-    **_moved("foglearn.fleet", "fog_lab.testbed", "testbed:split_fleet tls_fleet"),
+    "foglearn.fleet.testbed": "fog_lab.papers.inference.split_fleet",
+    "foglearn.fleet.tls_fleet": "fog_lab.testbed.tls_fleet",
     **_moved("foglearn.fleet", "foglearn.demo", "loop_demo:retraining_loop proxy:bad_network unequal:unequal_fleet"),
 }
 """A module that no longer exists -> the module that has its names. The row of a package holds for all modules inside it."""
@@ -450,13 +500,13 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
     "fog_common.energy.radios.WIFI": Kept("fog_common.energy.deprecated.WIFI", "fog_common.energy.hardware.WIFI"),
     "fog_common.energy.radios.radio": Kept("fog_common.energy.deprecated.radio", "fog_common.energy.hardware.Radio"),
     **_moved("fog_common.machine", "fog_common.runtime.ref_traversal", "map_refs refs_in"),
-    "fog_common.mail.Mail": "fog_common.runtime.delivery.outbox.Outbox",
+    "fog_common.mail.Mail": "fog_common.runtime.delivery.unacknowledged.Outbox",
     "fog_common.metrics.OP_FAMILIES": Kept("fog_common.telemetry.deprecated.OP_FAMILIES", "fog_learning.core.op.Op.family"),
     "fog_common.metrics.REFUSED_UPDATES": Kept("fog_common.telemetry.deprecated.REFUSED_UPDATES", "Measure.reason"),
     **_moved("fog_common.runtime.computes", "fog_common.runtime.host.host", "end:_end_op ran:_store_outputs"),
     "fog_common.runtime.copies.Copies": "fog_common.runtime.replicas.replication.Replication",
     "fog_common.runtime.hosted.Hosted": "fog_common.runtime.host.state.HostState",
-    "fog_common.runtime.mail.Mail": "fog_common.runtime.delivery.outbox.Outbox",
+    "fog_common.runtime.mail.Mail": "fog_common.runtime.delivery.unacknowledged.Outbox",
     "fog_common.runtime.past.Past": "fog_common.runtime.host.task.Rollback",
     "fog_common.runtime.patience.Patience": "fog_common.runtime.replicas.timeouts.Timeouts",
     "fog_common.runtime.reception.Reception": "fog_common.runtime.host.serving.Serving",
@@ -471,6 +521,7 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
     "fog_coordinator.shell.app.GATHER_S": "fog_coordinator.shell.process.GATHER_S",
     "fog_coordinator.state.book.Book": "fog_coordinator.state.jobs.job_table.JobTable",
     **_moved("fog_coordinator.state.broker_users", "fog_coordinator.security.user_directories", "COMMANDS RESPONSES USERS_PER_BATCH"),
+    **_moved("fog_learning.backend.onnx", "fog_learning.serving.inference.onnx_sessions", "FATAL RUNTIME_NAMES"),
     "fog_learning.buffered.coding.BufferCoding": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
     "fog_learning.buffered.coding.TurnCoding": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
     "fog_learning.buffered.costs.demands": Kept("fog_learning.deprecated.demands", "Method.variant(job).demands"),
@@ -534,6 +585,11 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
     "fog_learning.rater.task.Rater": "fog_learning.protocols.evaluator.descriptor.Evaluator",
     "fog_learning.rounds.conduct.Conduct": "fog_learning.protocols.rounds.strikes.Strikes",
     "fog_learning.serving.export.files.COPIES": "fog_learning.serving.export.memory.LOAD_COPIES",
+    **_moved(
+        "fog_learning.serving.onnx_backend",
+        "fog_learning.serving.inference.onnx_sessions",
+        "CpuGraph FATAL RUNTIME_NAMES built_providers runtime_session session_options",
+    ),
     "fog_learning.star.averaging.averaging": Gone("protocols compress through a channel; see fog_learning.compression.channel"),
     **_moved("fog_learning.star.counted", "fog_learning.research.network_aware.machines", "SUMS summed"),
     "fog_learning.star.descriptor.idle_at_server": Kept("fog_learning.deprecated.idle_at_server", "plan.idle_optimizer_keys()"),
