@@ -16,8 +16,8 @@ import numpy as np
 
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult
-from fog_learning.core.job_reader import job_from
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import nominal_costs
 from fog_sim.local import run_local
 

@@ -24,8 +24,8 @@ from fog_common.errors import FogError
 from fog_common.wire.api.plans import PlanReport
 from fog_common.wire.api.requests import ReadNode, SubmitJob
 from fog_coordinator.planning.planner import can_plan
-from fog_learning.core.job_reader import load_job
 from fog_learning.job.sections import job_spec
+from fog_learning.validation.job_reader import load_job
 from fogctl.show.output import Output, write
 from fogctl.watching import follow
 from foglearn.fleet.local_fleet import LocalFleet

@@ -17,8 +17,8 @@ from PIL import Image
 from sklearn.linear_model import LogisticRegressionCV
 
 from fog_common.wire.api.states import ENDED, FINISHED
-from fog_learning.core.job_reader import job_from
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from foglearn.fleet.local_fleet import LocalFleet
 from foglearn.following import brief
 from foglearn.jobs import Job

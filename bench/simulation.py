@@ -17,8 +17,8 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import Costs, torch_backend
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.world import Simulation

@@ -13,8 +13,8 @@ from typing import Any, Final
 
 import yaml
 
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile, job_spec
+from fog_learning.validation.job_reader import job_from
 
 BARS: Final[dict[str, tuple[str, float, str]]] = {
     "marl_local": ("at most", 2.0, "CPU of vdn, 3 agents: local mode / a plain loop"),

@@ -14,11 +14,11 @@ from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.wire.api.requests import StartLoop
 from fog_common.wire.api.retraining import LoopFile, LoopStatus
-from fog_learning.core.job_checks.retrain import require_captured
-from fog_learning.core.job_checks.unused_keys import warnings_in
-from fog_learning.core.job_reader import job_in
 from fog_learning.core.registry import method_of
+from fog_learning.features.retraining import require_captured
 from fog_learning.job.sections import JobFile, job_spec
+from fog_learning.validation.job_reader import job_in
+from fog_learning.validation.unused_keys import warnings_in
 from foglearn.client import Client
 from foglearn.pretrained import with_base
 from foglearn.projects import Note, ship

@@ -18,7 +18,6 @@ from fog_common.errors import ConfigError, FogError, Refused, TimedOut
 from fog_common.wire.api.jobs import JobResult, JobStatus
 from fog_common.wire.api.requests import FetchResult, ReadJob
 from fog_common.wire.api.states import ENDED
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import METHODS
 from fog_learning.job.sections import MAX_NODES, JobFile
 from fog_learning.job.weights import with_local_weights
@@ -26,6 +25,7 @@ from fog_learning.models import is_allowed
 from fog_learning.models.groups import check_fleet, model_sections
 from fog_learning.models.user_code import NOT_SUBMITTED
 from fog_learning.training.process.terminal import breakpoints_allowed
+from fog_learning.validation.job_reader import job_from
 from fog_sim import costs
 from fog_sim.faults import load_schedule
 from fog_sim.links import fleet

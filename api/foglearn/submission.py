@@ -47,8 +47,8 @@ def _with_base(client: Client, spec: dict[str, Any], **options: Any) -> dict[str
 
 def _idle_on_fleet(client: Client, spec: dict[str, Any], name: str) -> list[str]:
     """Warnings that only the job's placement can give; none for a job that waits for nodes."""
-    from fog_learning.core.job_checks.unused_keys import has_keys_for_heads, warnings_of_tasks
-    from fog_learning.core.job_reader import job_from
+    from fog_learning.validation.job_reader import job_from
+    from fog_learning.validation.unused_keys import has_keys_for_heads, warnings_of_tasks
 
     try:
         job = job_from(spec)

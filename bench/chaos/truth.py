@@ -13,7 +13,7 @@ from blake3 import blake3
 
 from fog_common.runtime.machine import RoundRecord
 from fog_lab.campaigns.oracles import unlike_one_process
-from fog_learning.core.job_reader import job_from
+from fog_learning.validation.job_reader import job_from
 from fog_sim.local import run_local
 from fog_sim.standins.integers import SIZE, StandinBackend, Value, examples, gain
 

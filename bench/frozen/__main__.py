@@ -22,8 +22,8 @@ from msgspec import Struct
 from fog_common.errors import FogError
 from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.api.states import ENDED, FINISHED
-from fog_learning.core.job_reader import load_job
 from fog_learning.job.sections import job_spec
+from fog_learning.validation.job_reader import load_job
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from foglearn.projects import ship

@@ -20,7 +20,7 @@ from bench.rounds import JOB
 from bench.sealing import bare_broker
 from fog_common.errors import FogError
 from fog_coordinator.planning import planner
-from fog_learning.core.job_reader import job_from
+from fog_learning.validation.job_reader import job_from
 
 BARS: Final[dict[str, tuple[str, float, str]]] = {
     "large_trainer": ("at most", 3.0, "peak memory of a trainer, also as replica holder, in S"),

@@ -179,7 +179,7 @@ def row_by_row() -> dict[str, dict[str, Any]]:
 
 
 def accuracy() -> dict[str, dict[str, Any]]:
-    from fog_learning.core.job_reader import job_from
+    from fog_learning.validation.job_reader import job_from
     from fog_sim.local import run_local
 
     if not Path(os.environ.get("FOGLEARN_DATA", ""), "mnist").is_dir():

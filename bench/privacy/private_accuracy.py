@@ -32,7 +32,7 @@ def measure(spec: dict[str, Any]) -> dict[str, dict[str, Any]]:
 
 def _one_job(spec: dict[str, Any]) -> dict[str, float]:
     from fog_common.privacy.error_bar import ERROR_BAR
-    from fog_learning.core.job_reader import job_from
+    from fog_learning.validation.job_reader import job_from
     from fog_sim.local import run_local
 
     job = job_from(spec)

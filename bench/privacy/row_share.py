@@ -15,8 +15,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector
 
-from fog_learning.core.job_reader import job_from
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 
 ROWS, BATCH, SEEDS = 6000, 32, 3
 GROUPS: Final = {3: (1 / 3, 0.4, 0.5, 0.7, 0.9), 10: (0.1, 0.2, 0.3, 0.4, 0.5, 0.7, 0.9), 32: (1 / 32, 0.1, 0.2, 0.3, 0.4, 0.5, 0.7, 0.9)}

@@ -55,7 +55,7 @@ def mended_learner(result: str, trained: Mapping[str, Any] | UnsetType, project:
 
 
 def _section_of(job_file: Path) -> dict[str, Any]:
-    from fog_learning.core.job_reader import load_job
+    from fog_learning.validation.job_reader import load_job
 
     if (learner := load_job(job_file).learner) is UNSET:
         raise ConfigError(f"--project: {job_file} has no section `learner`")

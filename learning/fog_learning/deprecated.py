@@ -7,7 +7,6 @@ from typing import Any, Final
 
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.costs.demands import Demands
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import METHODS, method_of
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.aggregation import tolerated
@@ -15,6 +14,7 @@ from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 from fog_learning.strategies.base import Update, Updates
 from fog_learning.strategies.robust import clipped_shares, krum_shares
+from fog_learning.validation.job_reader import job_from
 
 Needs = Callable[[JobFile, Any, ModelSpec, int, int], tuple[Demands, ...]]
 NEEDS: Final[dict[str, Needs]] = {name: needs for name in ("fedavg", "centralized", "fcddt") if (needs := METHODS[name].demands)}

@@ -23,7 +23,6 @@ from fog_common.runtime.checkpoints.record import Codebook, Record
 from fog_common.runtime.machine import Command, Finish, Machine, Peer, RoundRecord, Run, Send
 from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
 from fog_learning.compression.messages import Delivery
-from fog_learning.core.registry import resolve_method
 from fog_learning.core.round_log import Ledger
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
@@ -41,6 +40,7 @@ from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.messages import Child
 from fog_learning.research.centralized.center import Center
 from fog_learning.research.fcddt.trunk import Trunk
+from fog_learning.validation.job_reader import resolve_method
 
 
 class _Old(Struct):

@@ -15,10 +15,11 @@ from fog_learning.core.backend import Backend, open_backend
 from fog_learning.core.costs.demands import TRAIN, value_bytes
 from fog_learning.core.method import Method
 from fog_learning.core.op import Work
-from fog_learning.core.registry import method_of, plan_of, resolve_method
+from fog_learning.core.registry import method_of, plan_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec, resolve_model
 from fog_learning.models.groups import GROUP, job_of
+from fog_learning.validation.job_reader import resolve_method
 
 HOST_FLOPS: Final = 50e9
 """The machine that simulates counts as a cloud node when a Learner's seconds on it become FLOPs."""

@@ -44,9 +44,9 @@ from fog_common.runtime.ref_traversal import map_refs, refs_in
 from fog_common.runtime.refs import BlobTable, Refs
 from fog_common.wire.text import listed
 from fog_learning.core.backend import Backend, OpRunner
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile
 from fog_learning.privacy.secrets import NodeSecrets
+from fog_learning.validation.job_reader import resolve_method
 
 OP_S: Final = 0.001
 """Seconds that every op is said to have taken, so that no run depends on this machine's speed."""

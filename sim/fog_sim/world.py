@@ -25,7 +25,7 @@ from fog_common.wire.control.messages import DesiredJob, Profile
 from fog_coordinator.api.job_status import shown_state
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.timeouts import Rules
-from fog_learning.core.job_reader import job_from
+from fog_learning.validation.job_reader import job_from
 from fog_sim.cell import Cell
 from fog_sim.coordinator import SimCoordinator
 from fog_sim.costs import OpenBackend

@@ -21,8 +21,8 @@ from msgspec import Struct
 from fog_common.compat.formats import FORMAT
 from fog_common.runtime.checkpoints import record as saves
 from fog_common.wire.control.messages import DesiredJob
-from fog_learning.core.job_reader import job_from
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.disk import SimDisk
 from fog_sim.links import PRESETS, Fleet

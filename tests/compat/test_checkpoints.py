@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from compat.record_checkpoints import CHECKPOINTS, JOBS, Outcome, Recording, difference, kept_rounds, load, resume
 from fog_agent.worker.hosting import current, program_of
 from fog_common.runtime.checkpoints import record as saves
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import method_of
+from fog_learning.validation.job_reader import job_from
 from support import recordings
 from support.recordings import still_used
 

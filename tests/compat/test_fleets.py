@@ -32,8 +32,8 @@ from fog_common.wire.api.requests import ReadLoops
 from fog_coordinator.registry.records import VersionRecord
 from fog_coordinator.restart.quarantine import READERS
 from fog_coordinator.shell.journal import Journal
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import METHODS
+from fog_learning.validation.job_reader import job_from
 from fogctl import app
 from foglearn.files import fetch_into
 from foglearn.fleet.broker import find_mosquitto

@@ -10,7 +10,7 @@ import pytest
 
 from e2e.conftest import Fleet
 from fog_lab.campaigns.buffered import miscounted
-from fog_learning.core.job_reader import job_from
+from fog_learning.validation.job_reader import job_from
 from fog_sim.replay import replay
 from fog_sim.standins.integers import StandinBackend
 from foglearn.client import Client

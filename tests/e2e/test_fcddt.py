@@ -14,8 +14,8 @@ import pytest
 from e2e.conftest import ASK_S
 from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.api.states import ENDED
-from fog_learning.core.job_reader import load_job
 from fog_learning.job.sections import JobFile, job_spec
+from fog_learning.validation.job_reader import load_job
 from fogctl.show.watch import summary
 from foglearn.client import Client
 from foglearn.fleet.broker import find_mosquitto

@@ -296,7 +296,7 @@ def test_simulated_tasks_go_back_together_and_end_as_if_nothing_had_happened(see
 @pytest.mark.usefixtures("allowed")
 @pytest.mark.parametrize("seed", few(range(200), 10, 40))
 def test_in_any_order_of_events_and_crashes_the_values_are_those_of_an_undisturbed_run(seed: int):
-    from fog_learning.core.job_reader import job_from
+    from fog_learning.validation.job_reader import job_from
     from support.schedules import Faults, Schedule
 
     def turn(task: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> tuple[dict[str, Any], dict[str, float]]:

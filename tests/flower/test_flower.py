@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 
 from e2e.conftest import Fleet
-from fog_learning.core.job_reader import job_from, load_job
 from fog_learning.job.sections import job_spec
 from fog_learning.training.backends.learner import LearnerBackend
+from fog_learning.validation.job_reader import job_from, load_job
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.local import run_local

@@ -16,13 +16,13 @@ import pytest
 import foglearn
 from e2e.conftest import Fleet
 from fog_common.wire.data.inputs import FlowerStrategy
-from fog_learning.core.job_reader import job_from, load_job
 from fog_learning.job.flower import checked_arguments
 from fog_learning.job.sections import job_spec
 from fog_learning.strategies import flower
 from fog_learning.strategies.base import Update, Updates
 from fog_learning.strategies.fedavg import FedAvg
 from fog_learning.training.backends.learner import LearnerBackend
+from fog_learning.validation.job_reader import job_from, load_job
 from fog_sim.local import run_local
 
 HERE = Path(__file__).parent

@@ -19,9 +19,9 @@ from fog_agent.daemon.worker_processes import children
 from fog_common.errors import ConfigError
 from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.serving.deployment import ProviderState
-from fog_learning.core.job_reader import job_from
 from fog_learning.serving.providers.comparison import TOLERANCE
 from fog_learning.serving.runtime.onnx_backend import OnnxBackend
+from fog_learning.validation.job_reader import job_from
 from fogctl import app
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.following import poll

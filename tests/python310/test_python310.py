@@ -10,9 +10,9 @@ import sys
 import numpy as np
 import pytest
 
-from fog_learning.core.job_reader import job_from
 from fog_learning.training.backends.learner import LearnerBackend
 from fog_learning.training.captured import CAPTURED, write_captured
+from fog_learning.validation.job_reader import job_from
 from fog_sim.local import run_local
 from support.learner_jobs import PROJECT, learner_spec
 from support.paths import ROOT

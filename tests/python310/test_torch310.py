@@ -7,7 +7,7 @@ import os
 import numpy as np
 import pytest
 
-from fog_learning.core.job_reader import job_from, load_job
+from fog_learning.validation.job_reader import job_from, load_job
 from fog_sim.local import run_local
 from support.paths import ROOT
 

@@ -15,9 +15,8 @@ from fog_common.wire.serving.deployment import Deployment, Export, Release
 from fog_common.wire.serving.split import Hop, NodeSplit, SegmentChain
 from fog_lab.campaigns.blocks import INPUT, StandinBlocks
 from fog_learning.core.backend import open_backend
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import resolve_method
 from fog_learning.serving.inference.messages import InferAnswer, InferRequest, InferTensor
+from fog_learning.validation.job_reader import job_from, resolve_method
 from support.serving import serving_job
 
 BLOCKS: Final = StandinBlocks(random.Random(0))

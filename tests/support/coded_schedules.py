@@ -17,10 +17,10 @@ from fog_learning.compression.ops import decoded
 from fog_learning.compression.vectors import VectorForm
 from fog_learning.core.array_backend import run_plain
 from fog_learning.core.arrays import Array, Arrays
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.op import Op
 from fog_learning.core.op_table import rows
 from fog_learning.job.sections import JobFile
+from fog_learning.validation.job_reader import job_from
 from support.schedules import Schedule, Seat
 
 Value = dict[str, Any]

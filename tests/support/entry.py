@@ -20,8 +20,8 @@ from fog_common.runtime.serving_events import Respond
 from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_common.wire.serving.deployment import Deployment, Export, Release, ServingState, Signature, TensorSpec
 from fog_learning.core.backend import open_backend
-from fog_learning.core.job_reader import job_from
 from fog_learning.serving.inference.messages import InferRequest, InferTensor
+from fog_learning.validation.job_reader import job_from
 
 SIGNATURE: Final = Signature((TensorSpec("x", "FP32", (-1, 3)),), (TensorSpec("y", "FP32", (-1, 3)),), classes=("a", "b", "c"))
 PEER: Final = Peer("entry-pi-1", "entry", 0, "pi-1", "home", "edge", incarnation=1, since=1)

@@ -7,10 +7,10 @@ from typing import Any
 from fog_common.errors import OpError
 from fog_common.runtime.machine import Blob, Command, Handle, Peer, Ran, Run, Started
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import Evaluation, JobFile, Stragglers, Train
 from fog_learning.protocols.star.messages import Update
 from fog_learning.protocols.star.server import Server
+from fog_learning.validation.job_reader import resolve_method
 
 
 def train(task: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> tuple[dict[str, Any], dict[str, float]]:

@@ -39,8 +39,8 @@ from fog_common.runtime.machine import (
 from fog_common.runtime.ref_traversal import map_refs, refs_in
 from fog_common.wire.data.consent import Sharer
 from fog_learning.core.backend import Backend
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile
+from fog_learning.validation.job_reader import resolve_method
 
 
 class Inline:

@@ -48,8 +48,8 @@ from fog_common.runtime.machine import (
 )
 from fog_common.runtime.ref_traversal import map_refs, refs_in
 from fog_common.telemetry.metrics import refused
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile
+from fog_learning.validation.job_reader import resolve_method
 from support.seats import Faults, Letter, Seat
 
 Op = Callable[[str, dict[str, Any], dict[str, Any]], tuple[dict[str, Any], dict[str, float]]]

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from fog_common.errors import ConfigError
-from fog_learning.core.job_checks.startable import check_startable
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import METHODS
+from fog_learning.validation.job_reader import job_from
+from fog_learning.validation.startable import check_startable
 from tools.reference import markdown
 
 Spec = dict[str, Any]

@@ -25,8 +25,8 @@ from fog_common.wire.files.modules import pinned_modules
 from fog_common.wire.files.projects import STRATEGY_BARRED, ShippedProject, job_learner_files, job_strategy_files
 from fog_common.wire.serving.deployment import MeasuredMemory
 from fog_learning.core.backend import Backend, open_backend
-from fog_learning.core.job_checks.retrain import captured_conflict
 from fog_learning.core.registry import method_of
+from fog_learning.features.retraining import captured_conflict
 from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import JobFile
 from fog_learning.job.weights import local_name, pinned_base

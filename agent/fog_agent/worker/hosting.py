@@ -39,9 +39,10 @@ from fog_learning.core.backend import Backend, OpResult, OpRunner
 from fog_learning.core.class_counts import COUNT, is_class_count
 from fog_learning.core.method import Role
 from fog_learning.core.op import CONSUME, Op
-from fog_learning.core.registry import method_of, own_terms, resolve_method
+from fog_learning.core.registry import method_of, own_terms
 from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import GROUP
+from fog_learning.validation.job_reader import resolve_method
 
 
 class Guard(Protocol):

@@ -341,8 +341,8 @@ class Worker:
 
     def _build(self, desired: DesiredJob) -> Prepared | list[str]:
         """The backend after its preflight, or the problems that the preflight found."""
-        from fog_learning.core.job_reader import job_from
         from fog_learning.core.registry import METHODS
+        from fog_learning.validation.job_reader import job_from
 
         METHODS.allow(self._setup.methods)
         setup, job = self._setup, job_from(desired.spec, f"job {desired.job}")

@@ -8,7 +8,7 @@ from fog_common.wire.api.contributions import ContributionReport, NodeContributi
 from fog_coordinator.api.usage import by_node
 from fog_coordinator.core import Core
 from fog_coordinator.state.jobs.job_table import Entry
-from fog_learning.core.job_checks.adaptive import valued_metric
+from fog_learning.features.contributions import valued_metric
 
 
 def contributions(core: Core, entry: Entry) -> ContributionReport | UnsetType:

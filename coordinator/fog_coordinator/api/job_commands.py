@@ -24,9 +24,9 @@ from fog_coordinator.registry.lineage import inherited_account
 from fog_coordinator.registry.projects import check_files
 from fog_coordinator.serving.lifecycle import check_service
 from fog_coordinator.state.jobs.job import Job
-from fog_learning.core.registry import rounds_of
 from fog_learning.job.flower import as_submitted
 from fog_learning.job.sections import job_spec
+from fog_learning.validation.job_reader import rounds_of
 
 MAX_SPEC_BYTES: Final = 64 * 1024
 MAX_WAITING: Final = 1000

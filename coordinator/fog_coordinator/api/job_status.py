@@ -44,11 +44,11 @@ from fog_coordinator.state.node_lists import mistakes
 from fog_coordinator.telemetry.idle_nodes import idle_lines
 from fog_learning.core.class_counts import class_totals, confusion, consistent, counts_of, in_one_form
 from fog_learning.core.evaluation_sums import credible
-from fog_learning.core.job_checks.privacy import few_nodes_warning
-from fog_learning.core.job_checks.unused_keys import warnings_of_tasks
 from fog_learning.core.job_metrics import COUNTED_ROUND
 from fog_learning.core.source_contributions import GAIN, by_slot, without_parts
+from fog_learning.features.differential_privacy import few_nodes_warning
 from fog_learning.job.sections import Budgets
+from fog_learning.validation.unused_keys import warnings_of_tasks
 
 
 def class_metrics(job: Job) -> ClassMetrics | UnsetType:

@@ -37,11 +37,11 @@ from fog_coordinator.state.nodes.node_table import Registry
 from fog_learning.compression.auto.chooser import SchemeChooser
 from fog_learning.core.costs.traffic import Count
 from fog_learning.core.method import Method
-from fog_learning.core.registry import resolve_method
 from fog_learning.data.known import known_value_bytes
 from fog_learning.job.node_profile import Place
 from fog_learning.job.sections import JobFile, Placing
 from fog_learning.protocols.rounds.local_steps import steps_in
+from fog_learning.validation.job_reader import resolve_method
 
 
 def planned_codecs(job: Job, file: JobFile, registry: Registry) -> tuple[str, ...]:

@@ -39,10 +39,10 @@ from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
 from fog_coordinator.state.serving.served import Serving
 from fog_coordinator.state.timeouts import Rules
-from fog_learning.core.job_checks.adaptive import too_many_to_value
 from fog_learning.core.method import Method
-from fog_learning.core.registry import rounds_of
+from fog_learning.features.contributions import too_many_to_value
 from fog_learning.job.sections import JobFile, job_spec
+from fog_learning.validation.job_reader import rounds_of
 
 MOST_NAMED: Final = 20
 """Nodes that a line names."""
@@ -50,8 +50,8 @@ MOST_NAMED: Final = 20
 
 def checked(spec: Mapping[str, Any]) -> tuple[JobFile, Method]:
     """The job file and its method. ConfigError if this program cannot run it."""
-    from fog_learning.core.job_reader import job_from
     from fog_learning.core.registry import method_of
+    from fog_learning.validation.job_reader import job_from
 
     job = job_from(spec)
     return job, method_of(job)

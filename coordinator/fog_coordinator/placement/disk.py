@@ -9,8 +9,8 @@ from fog_coordinator.planning import planner
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.costs.large import checkpoint_bytes, sent_bytes
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import method_of
+from fog_learning.validation.job_reader import job_from
 
 
 class DiskNeed(NamedTuple):

@@ -28,13 +28,14 @@ from fog_coordinator.planning.free_tasks import MOST_ASSIGNMENTS, FreeTask, free
 from fog_coordinator.planning.greedy import greedy, room_for_all
 from fog_learning.core.costs.demands import Demands, role_bytes
 from fog_learning.core.costs.large import large_bytes
-from fog_learning.core.job_checks.startable import check_placement
 from fog_learning.core.method import Method
-from fog_learning.core.registry import method_of, resolve_method
+from fog_learning.core.registry import method_of
 from fog_learning.job.node_profile import Place
 from fog_learning.job.objectives import OBJECTIVES, Cost
 from fog_learning.job.sections import JobFile, Placing
 from fog_learning.models import BlockFacts, ModelSpec, is_own, model_name, resolve_model
+from fog_learning.validation.job_reader import resolve_method
+from fog_learning.validation.startable import check_placement
 
 MOST_PRICED: Final = 4096
 """Candidates times (data nodes + BASE): about 50 ms of the coordinator's time for a model of four blocks."""

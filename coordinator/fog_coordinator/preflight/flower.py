@@ -11,9 +11,9 @@ from fog_coordinator.placement.eligible import worker_of
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import Entry
 from fog_coordinator.state.nodes.node_table import Registry
-from fog_learning.core.flower_app import with_flower_strategy
 from fog_learning.job.flower import call_text, checked_arguments, strategy_text
 from fog_learning.job.sections import job_spec
+from fog_learning.validation.flower_app import with_flower_strategy
 
 
 def take_flower_strategy(entry: Entry, registry: Registry) -> str | None:

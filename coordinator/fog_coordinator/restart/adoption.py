@@ -48,8 +48,8 @@ from fog_coordinator.state.jobs.worker_reports import note_saves
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.timeouts import READY
 from fog_learning.core.method import Method
-from fog_learning.core.registry import rounds_of
 from fog_learning.job.sections import JobFile
+from fog_learning.validation.job_reader import rounds_of
 
 SHOW_S: Final = 10.0
 """Time in which a node shows a newer table that it claims to know."""

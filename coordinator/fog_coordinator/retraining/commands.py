@@ -21,7 +21,7 @@ from fog_coordinator.retraining.controller import end_cycle, serving_job_of, ste
 from fog_coordinator.retraining.labels import FleetLabels
 from fog_coordinator.serving.rollout_candidate import check_label_gate
 from fog_coordinator.state.retraining import Loop
-from fog_learning.core.job_checks.retrain import require_captured
+from fog_learning.features.retraining import require_captured
 from fog_learning.job.sections import job_spec
 
 

@@ -15,8 +15,8 @@ FLOWS_SHOWN: Final = 4
 
 def planned_lines(spec: dict[str, Any], body: DryRun) -> Iterator[str]:
     """Which node would send which part of its rows where; nothing for a job that plans no flows. The plan is made here, not by the coordinator."""
-    from fog_learning.core.job_reader import job_from
     from fog_learning.protocols.offload.movement.preview import INSTALL, previewed
+    from fog_learning.validation.job_reader import job_from
 
     try:
         plan = previewed(job_from(spec), body)

@@ -66,8 +66,8 @@ def register(app: typer.Typer) -> None:
     ) -> None:
         """Train with several agents on this machine, through a real MQTT broker."""
         from fog_agent.shared.config import text_path
-        from fog_learning.core.job_reader import job_from
         from fog_learning.core.registry import method_of
+        from fog_learning.validation.job_reader import job_from
         from fogctl.show.written import written_lines
         from foglearn.jobfile import refuse_registered, without_labels
         from foglearn.result import check_folder, fetch
@@ -134,9 +134,9 @@ def run_demo(
     """Run a job on a local fleet; gives (the fleet, data for --json, closing table for a person). JobFailed with the job's reason, ConfigError for a
     job or options that the fleet cannot serve."""
     from fog_common.errors import ConfigError
-    from fog_learning.core.job_reader import job_from
     from fog_learning.job.weights import with_local_weights
     from fog_learning.models.groups import check_fleet
+    from fog_learning.validation.job_reader import job_from
     from fogctl.show.watch import summary_lines
     from fogctl.watching import follow
     from foglearn.demo.unequal_fleet import WORDS, UnequalFleet

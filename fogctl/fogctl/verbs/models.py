@@ -111,8 +111,8 @@ def init(
     import sys
 
     from fog_common.errors import ConfigError
-    from fog_learning.core.job_reader import load_job
     from fog_learning.models import is_allowed
+    from fog_learning.validation.job_reader import load_job
 
     job = load_job(file)
     if "registry" in job.model:

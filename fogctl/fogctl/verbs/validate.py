@@ -26,9 +26,10 @@ def validate(
     sets: SetOption = None,
 ) -> None:
     """Check a job file, as far as that is possible without the nodes."""
-    from fog_learning.core.registry import method_of, rounds_of
+    from fog_learning.core.registry import method_of
     from fog_learning.job.sections import job_spec
     from fog_learning.models import model_name
+    from fog_learning.validation.job_reader import rounds_of
     from foglearn.jobfile import read_document
 
     session.allow_methods()

@@ -19,9 +19,9 @@ from fog_common.wire.api.requests import FetchResult, OpenFile, StartRollout
 from fog_common.wire.api.rollouts import RolloutPolicy, RolloutStatus
 from fog_common.wire.serving.deployment import Precision, StoredFile
 from fog_common.wire.types import Hash
-from fog_learning.core.job_checks.unused_keys import warnings_in
-from fog_learning.core.job_reader import job_in
 from fog_learning.job.sections import job_spec
+from fog_learning.validation.job_reader import job_in
+from fog_learning.validation.unused_keys import warnings_in
 from fogctl.serving_job import serving_spec
 from fogctl.web.gateway import Gateway
 from foglearn import files, submission

@@ -79,8 +79,8 @@ from fog_lab.campaigns.sites import SiteBook
 from fog_lab.campaigns.superposed import AirBook
 from fog_lab.campaigns.teams import TeamBook
 from fog_learning.core.backend import Backend
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import Costs, nominal_costs
 from fog_sim.faults import ON_FLEET, ON_NODES, Kind, Schedule, random_schedule
 from fog_sim.links import AirModel, CellModel, Fleet, LinkModel, MobilityModel, NodeModel, SchedulerModel

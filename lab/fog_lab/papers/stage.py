@@ -20,9 +20,9 @@ from fog_common.runtime.machine import Peer, RoundRecord
 from fog_common.wire.byte_counters import SENT_AS, ByteUse
 from fog_common.wire.control.messages import DesiredJob, Placement, Profile, TaskState
 from fog_common.wire.facts import NodeLink
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import own_terms, resolve_method, rounds_of
+from fog_learning.core.registry import own_terms
 from fog_learning.models.groups import group_of
+from fog_learning.validation.job_reader import job_from, resolve_method, rounds_of
 from fog_sim.cell import Cell, Terminal
 from fog_sim.costs import OpenBackend
 from fog_sim.kernel import Kernel

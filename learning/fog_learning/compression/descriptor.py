@@ -26,8 +26,8 @@ from fog_learning.core.costs.codec_sizes import LOCAL_SHARE, payload_bytes
 from fog_learning.core.costs.demands import value_bytes
 from fog_learning.core.op_table import rows
 from fog_learning.job.blocks import shared_blocks
-from fog_learning.job.checks import refuse_idle
 from fog_learning.job.compression_scheme import Scheme
+from fog_learning.job.ineffective_keys import refuse_idle
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec, is_own
 

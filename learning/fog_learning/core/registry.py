@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
-from typing import Final, get_args
+from typing import Final
 
 from msgspec import Struct
 
@@ -20,10 +20,7 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.personalised_models import OwnTerms
 from fog_common.telemetry.metrics import METRICS
 from fog_common.wire.api.json_form import TAKEN
-from fog_learning.core.job_checks.adaptive import check_adaptive
-from fog_learning.core.job_checks.anomalies import check_anomalies
-from fog_learning.core.job_checks.train_options import check_train_options
-from fog_learning.core.method import Method, Section
+from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile, OwnModels
 
 SHIPPED: Final = {
@@ -35,8 +32,6 @@ SHIPPED: Final = {
 GROUP: Final = "foglearn.methods"
 OF_JOBS: Final = {"", *(metric.name for metric in METRICS if metric.labels == ("job",))}
 """Metrics that a headline number may have; '' = `fog_job_headline` alone."""
-OF_DATA: Final = ("loss", "privacy")
-"""Keys of the job file that hold for all methods with a data set."""
 
 
 class Methods(Mapping[str, Method]):
@@ -116,25 +111,9 @@ def method_of(job: JobFile) -> Method:
 
 
 def plan_of(job: JobFile) -> tuple[Method, Struct]:
-    """The job's method and its plan, without a check against the rest of the job. ConfigError as of resolve_method."""
+    """The job's method and its plan, without a check against the rest of the job. ConfigError names the key at fault."""
     method = method_of(job)
     return method, config.convert({key: value for key, value in job.method.items() if key != "name"}, method.plan, key="method")
-
-
-def resolve_method(job: JobFile) -> tuple[Method, Struct]:
-    """The job's method and its checked plan. ConfigError names the key, the found value and the allowed ones."""
-    method, plan = plan_of(job)
-    _check_model_source(job, method)
-    check_anomalies(job, method, plan)
-    _refuse_unread(job, method)
-    _check_exits(job, method, plan)
-    if job.own_models is not None and method.own(plan) == "none":
-        raise ConfigError(f"own_models: the nodes of this job have no personalised models (method {method.name}); remove the section")
-    check_train_options(job, method.ops)
-    check_adaptive(job, method)
-    method.check(job, plan)
-    _check_grants(job, method)
-    return method, plan
 
 
 def own_terms(job: JobFile) -> OwnTerms | None:
@@ -145,60 +124,3 @@ def own_terms(job: JobFile) -> OwnTerms | None:
         return None
     role = next(role.name for role in method.roles if role.bound == "slot")
     return OwnTerms(role, kind == "derived", method.gives_model, to == "nodes", section.wait_s, section.most_mb * 1_000_000)
-
-
-def rounds_of(job: JobFile) -> int:
-    """Number of rounds of the job. ConfigError as of resolve_method."""
-    method, plan = resolve_method(job)
-    return 0 if method.serves else method.rounds(job, plan)
-
-
-def _check_model_source(job: JobFile, method: Method) -> None:
-    if (method.serves or method.registered) == ("registry" in job.model):
-        return
-    if "registry" in job.model:
-        raise ConfigError(f"model.registry: method {method.name} trains a new model; set `model: {{name: …}}`, see `fogctl models`")
-    raise ConfigError(f"model: method {method.name} takes a trained model; set `model: {{registry: NAME}}`, see `fogctl model list`")
-
-
-def _check_exits(job: JobFile, method: Method, plan: Struct) -> None:
-    if not job.model.get("exits"):
-        return
-    if not method.side_heads:
-        raise ConfigError(f"model.exits: method {method.name} trains no side heads; remove the key, or choose one that does not cut the model")
-    if method.shared(plan):
-        raise ConfigError(
-            "model.exits: each node keeps some blocks to itself in this job, so no model could be served; share all blocks, or remove the key"
-        )
-    if job.regression:
-        raise ConfigError("model.exits: early exit needs class probabilities, but `loss: mse` is for regression; remove the key")
-
-
-def _check_grants(job: JobFile, method: Method) -> None:
-    if job.participation is None or not job.participation.grants:
-        return
-    if not method.asks_link:
-        raise ConfigError(f"participation.grants: method {method.name} does not ask its link; remove the key")
-    if job.compression is not None and job.compression.up_scheme is None:
-        raise ConfigError(
-            "compression.up: a link that grants each round must know an update's size in advance, which auto does not allow; name a codec"
-        )
-
-
-def _refuse_unread(job: JobFile, method: Method) -> None:
-    """ConfigError if a section that the method does not read differs from its default, because it would have no effect."""
-    for section in (*get_args(Section), *(() if method.reads_data else OF_DATA), *(("seed",) if method.serves else ())):
-        if section not in method.sections and getattr(job, section) != getattr(_PLAIN, section):
-            raise ConfigError(f"{section}: method {method.name} does not read this section; remove it")
-    if job.models is not None and not method.models_differ:
-        raise ConfigError(f"models: method {method.name} needs the same model on all nodes; remove the section")
-    if method.serves and job.nodes.device == "cuda":
-        raise ConfigError(f"nodes.device: method {method.name} computes on the CPU; remove the key")
-    if job.evaluation.by != "root" and not any(role.rates for role in method.roles):
-        raise ConfigError(f"evaluation.by: method {method.name} evaluates only at its root; remove the key")
-    for key in ("arrive", "shared", "public"):
-        if getattr(job.data, key) and key not in method.rows:
-            raise ConfigError(f"data.{key}: method {method.name} does not read this key; remove it")
-
-
-_PLAIN: Final = JobFile(name="plain", method={}, model={})

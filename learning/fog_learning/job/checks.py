@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from operator import attrgetter
 from typing import Final
 
-from msgspec import UNSET, Struct
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_learning.job.aggregation import SPARE
-from fog_learning.job.ineffective_keys import Idle
+from fog_learning.job.ineffective_keys import Idle, refuse_idle
 from fog_learning.job.objectives import OBJECTIVES, Prices
 from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import Data, Evaluation, GivenScale, JobFile, Partition, Topology
@@ -185,14 +185,6 @@ def _check_kept(evaluation: Evaluation, rounds: int) -> None:
             f"evaluation.keep_every: {step} keeps {(rounds - 1) // step} models of {rounds} rounds, but the limit is {MOST_KEPT}; "
             f"set it to {least} or more"
         )
-
-
-def refuse_idle(section: Struct, path: str, keys: tuple[str, ...], why: str) -> None:
-    """ConfigError if one of these keys, which have no effect in this job, differs from its default. why: the reason, for a person."""
-    plain = type(section)()
-    for key in keys:
-        if getattr(section, key) != getattr(plain, key):
-            raise ConfigError(f"{path}.{key}: {why}; remove the key")
 
 
 def unread_keys(job: JobFile) -> Iterator[Idle]:

@@ -1,4 +1,4 @@
-"""Keys that a job file may have, but that have no effect in it. The job runs all the same, and its author is told. Pure.
+"""Keys that have no effect in a job: `refuse_idle` refuses them, and an `Idle` only warns the job's author. Pure.
 
 def idle(job, plan):                # the descriptor's field `idle`
     if not plan.u_shaped:
@@ -12,6 +12,8 @@ from typing import Any
 
 from msgspec import Struct
 
+from fog_common.errors import ConfigError
+
 
 class Idle(Struct, frozen=True):
     """Keys of one section that have no effect in a job, whether or not its file has them."""
@@ -23,6 +25,14 @@ class Idle(Struct, frozen=True):
     """The reason, for a person."""
     instead: str = ""
     """What would give them an effect, as in "set mode: d2d"; '' if the reason says it."""
+
+
+def refuse_idle(section: Struct, path: str, keys: tuple[str, ...], why: str) -> None:
+    """ConfigError if one of these keys, which have no effect in this job, differs from its default. why: the reason, for a person."""
+    plain = type(section)()
+    for key in keys:
+        if getattr(section, key) != getattr(plain, key):
+            raise ConfigError(f"{path}.{key}: {why}; remove the key")
 
 
 def idle_warnings(found: Iterable[Idle], written: Mapping[str, Any]) -> dict[str, str]:

@@ -2,7 +2,7 @@
 
 Sections `method` and `model` carry the parameters of the named method or model; their types are the `Plan` of the method
 (fog_learning.methods) and the parameters of the model (fog_learning.models). Ranges stand in the types, so that they hold for
-a job from any source; `fog_learning.core.job_reader` reads files and checks all sections together.
+a job from any source; `fog_learning.validation.job_reader` reads files and checks all sections together.
 """
 
 from __future__ import annotations
@@ -627,5 +627,5 @@ NEWER_SECTIONS: Final = ("models", "compression", "rounds", "adaptation", "own_m
 
 
 def job_spec(job: JobFile) -> dict[str, Any]:
-    """The job as builtins with all defaults, as fog_learning.core.job_reader.job_from reads and the coordinator stores it."""
+    """The job as builtins with all defaults, as fog_learning.validation.job_reader.job_from reads and the coordinator stores it."""
     return {key: value for key, value in msgspec.to_builtins(job).items() if value is not None or key not in NEWER_SECTIONS}

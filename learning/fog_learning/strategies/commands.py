@@ -25,7 +25,7 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Blob, Command, Handle, OpNumbers, Ref, Run, Tag
 from fog_learning.core.round_settings import OptimizerSettings
 from fog_learning.job.aggregation import Aggregation
-from fog_learning.job.checks import refuse_idle
+from fog_learning.job.ineffective_keys import refuse_idle
 from fog_learning.job.sections import JobFile
 
 BATCH: Final = 32

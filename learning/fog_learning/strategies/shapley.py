@@ -14,9 +14,9 @@ from fog_common.errors import OpError
 from fog_learning.core.array_backend import ArrayBackend
 from fog_learning.core.backend import OpResult, OpRunner
 from fog_learning.core.evaluation_sums import rated_numbers
-from fog_learning.core.job_checks.adaptive import valued_metric
 from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.core.op import Arguments
+from fog_learning.features.contributions import valued_metric
 from fog_learning.job.sections import JobFile
 from fog_learning.strategies.robust import combine, fitting
 

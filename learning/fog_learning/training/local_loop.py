@@ -25,12 +25,11 @@ from fog_common.system.heap import release_spare
 from fog_learning.core import arrays
 from fog_learning.core.class_counts import MOST_CLASSES
 from fog_learning.core.evaluation_sums import EXAMPLES, rated_numbers
-from fog_learning.core.job_checks.train_options import check_class_weights
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import plan_of
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.core.torch_weights import Weights, as_arrays, as_weights
 from fog_learning.data.known import known
+from fog_learning.features.train_options import check_class_weights
 from fog_learning.job.sections import JobFile
 from fog_learning.strategies.fedavg import on_grid
 from fog_learning.strategies.validation import is_finite
@@ -44,6 +43,7 @@ from fog_learning.training.losses import Measure
 from fog_learning.training.metrics import as_numbers, class_counts
 from fog_learning.training.optimizers import STEPS, update
 from fog_learning.training.throttling import rest_if_asked
+from fog_learning.validation.job_reader import job_from
 
 Gradients = list[Tensor | None]
 """By the trained parameters of a module; None for one that the loss does not depend on."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from fog_common.errors import ConfigError
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
+from fog_learning.validation.job_reader import job_from
 from fog_sim.links import CellModel
 from fog_sim.radio.grants import LinkMode
 

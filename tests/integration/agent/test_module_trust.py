@@ -24,7 +24,7 @@ from fog_common.runtime.machine import Peer
 from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_common.wire.files.modules import ShippedModule
 from fog_learning.core.backend import Backend
-from fog_learning.core.job_reader import job_from
+from fog_learning.validation.job_reader import job_from
 from support.shipped import module_file, ran_in
 
 ADA, EVE = (code_signing.private_key(code_signing.new_key()) for _ in range(2))

@@ -15,7 +15,7 @@ import json, sys
 from pathlib import Path
 import fog_coordinator.shell.app, fog_coordinator.shell.service, fog_coordinator.shell.metrics_page, fog_coordinator.api.prometheus
 from fog_learning.job.sections import job_spec
-from fog_learning.core.job_reader import load_job
+from fog_learning.validation.job_reader import load_job
 from fog_common.files.store import stored_file
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.serving.deployment import Border, Export, Signature, TensorSpec

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import job_spec
+from fog_learning.validation.job_reader import job_from
 from fogctl.session import Session
 from support.cli import JOB, data_of, error_of, run
 from support.operated import spec

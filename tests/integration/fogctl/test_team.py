@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from fog_learning.core.job_reader import job_from
 from fog_learning.research.marl.ops.playing import episode_seeds
 from fog_learning.research.marl.plan import team_plan
+from fog_learning.validation.job_reader import job_from
 from support.cli import data_of, run
 from support.few import few
 

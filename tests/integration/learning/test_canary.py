@@ -25,12 +25,12 @@ from fog_common.disclosure import SEE_CHECK, WITHHELD, problem_of
 from fog_common.errors import ConfigError, OpError
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.wire.control.messages import DesiredJob, Placement
-from fog_learning.core.job_reader import job_from
 from fog_learning.data import DataError
 from fog_learning.data.base import Columns
 from fog_learning.data.tables.dataset import opened
 from fog_learning.training.backends.learner import LearnerBackend
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 
 JOB = {
     "name": "ward",

@@ -10,10 +10,10 @@ from torch.utils.data import DataLoader, TensorDataset
 import foglearn
 from fog_common.errors import ConfigError
 from fog_common.privacy.accountant import ORDERS, Charge, epsilon
-from fog_learning.core.job_reader import job_from
 from fog_learning.privacy.noise import Mechanism
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.training.dp import sgd
+from fog_learning.validation.job_reader import job_from
 
 KEY = "07" * 32
 X, Y = torch.randn(12, 4, generator=torch.Generator().manual_seed(0)), torch.arange(12) % 4

@@ -14,9 +14,9 @@ from fog_agent.worker import core
 from fog_common.wire.api.requests import ReadJob
 from fog_coordinator.planning import planner
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.torch_weights import as_arrays
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.local import run_local

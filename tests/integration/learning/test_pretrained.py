@@ -17,13 +17,13 @@ import foglearn
 from fog_common.errors import ConfigError, FogError
 from fog_common.wire.api.models import Provenance
 from fog_common.wire.api.requests import ReadModel
-from fog_learning.core.job_reader import job_from, load_job
 from fog_learning.data.images.pixels import fitted
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.models.pretrained import network
 from fog_learning.models.pretrained.base_file import base_cache, read_description
 from fog_learning.models.pretrained.hub import Checkpoint
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from, load_job
 from fogctl.show.versions import version_lines
 from foglearn.pretrained import with_base
 from support.example_projects import fogctl

@@ -12,11 +12,11 @@ import numpy as np
 import pytest
 
 from fog_common.wire.data.windows import Windowing
-from fog_learning.core.job_reader import job_from
 from fog_learning.data import Columns, load_dataset
 from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.export.trial_run import TrialSession
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from fogctl.prediction.answers import answers
 from fogctl.prediction.served_answers import _read
 from support.example_projects import EXAMPLES, fogctl

@@ -6,8 +6,8 @@ from fog_common.errors import ConfigError
 from fog_coordinator.planning import tree_search
 from fog_lab.campaigns import chaos
 from fog_lab.papers.fog import trees
-from fog_learning.core.job_reader import job_from
 from fog_learning.protocols.rounds import local_steps
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import shares_backend, torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.shape import Group, places

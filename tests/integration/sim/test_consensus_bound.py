@@ -6,8 +6,8 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Handle
 from fog_common.wire.control.slots import Slots
 from fog_lab.papers.fog.error import RingFleet
-from fog_learning.core.job_reader import job_from
 from fog_learning.protocols.tree.messages import BOUND, Agreed, Input
+from fog_learning.validation.job_reader import job_from
 from fog_sim.local import run_local
 
 

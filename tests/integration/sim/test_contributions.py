@@ -12,8 +12,8 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import RoundRecord
 from fog_coordinator.state.jobs.history import History
 from fog_lab.papers.fog import contributions
-from fog_learning.core.job_reader import job_from
 from fog_learning.strategies.shapley import exact_shapley, leave_one_out, sampled_shapley
+from fog_learning.validation.job_reader import job_from
 from fog_sim.local import run_local
 from fogctl.show.contributions import contribution_csv, contribution_lines
 

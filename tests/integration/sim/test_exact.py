@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from fog_common.errors import OpError
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.torch_weights import Weights
+from fog_learning.validation.job_reader import job_from
 from fog_sim import exact
 from fog_sim.exact import ExactBackend
 

@@ -6,7 +6,7 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_lab.campaigns import chaos
-from fog_learning.core.job_reader import job_from
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import standin_backend
 from fog_sim.disk import JobDisk
 from fog_sim.faults import Fault, Schedule

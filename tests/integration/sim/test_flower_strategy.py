@@ -14,12 +14,12 @@ from fog_common.errors import ConfigError
 from fog_common.wire.data.inputs import ExampleSet, FlowerStrategy
 from fog_coordinator.preflight import flower as lifecycle
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.flower_app import ServerSide, server_warnings, with_flower_strategy
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.flower import as_submitted, strategy_text
 from fog_learning.job.sections import job_spec
 from fog_learning.strategies.base import Update, Updates
 from fog_learning.strategies.flower import Bulyan, FedAdam, Krum
+from fog_learning.validation.flower_app import ServerSide, server_warnings, with_flower_strategy
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.local import run_local

@@ -15,8 +15,8 @@ from fog_lab.campaigns import chaos
 from fog_lab.campaigns.oracles import RingBook
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult
-from fog_learning.core.job_reader import job_from
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import nominal_costs
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import PRESETS

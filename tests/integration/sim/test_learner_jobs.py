@@ -13,7 +13,7 @@ from msgspec.structs import replace
 import foglearn
 from fog_agent.worker import hosting
 from fog_common.wire.data.inputs import LearnerCosts
-from fog_learning.core.job_reader import job_from, load_job
+from fog_learning.validation.job_reader import job_from, load_job
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.local import run_local

@@ -14,7 +14,7 @@ from fog_agent.worker import hosting
 from fog_common.compat.version import version
 from fog_common.wire.api.requests import FetchResult
 from fog_common.wire.data.inputs import MAX_LIBRARIES, ExampleSet, valid_libraries
-from fog_learning.core.job_reader import job_from
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.local import fleet_for, hand_in, run_on

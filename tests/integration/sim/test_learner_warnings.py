@@ -8,7 +8,7 @@ from fog_agent.worker import hosting
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
 from fog_coordinator.state.jobs.job_warnings import MAX_PER_NODE
-from fog_learning.core.job_reader import job_from
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.local import run_local

@@ -11,9 +11,9 @@ import yaml
 from fog_common.errors import ConfigError, JobFailed, OpError
 from fog_common.runtime.machine import Cancel, Command, Event, Rewind, Run, Started, WakeAt, Woke
 from fog_common.runtime.refs import Refs
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile, job_spec
+from fog_learning.validation.job_reader import job_from
 from fog_sim import direct
 from fog_sim.costs import torch_backend
 from fog_sim.exact import ExactBackend

@@ -3,9 +3,9 @@
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import Budgets
 from fog_learning.protocols.rounds.local_steps import HORIZON, StepChooser
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import PRESETS

@@ -14,13 +14,13 @@ import torch
 from fog_common.errors import ConfigError, JobFailed
 from fog_common.runtime.delivery.consent_gate import MayMove
 from fog_common.runtime.machine import Finish
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.research.environments.uav import UavField
 from fog_learning.research.environments.uav_settings import UavSettings
 from fog_learning.research.marl.ops.playing import episode_seeds
 from fog_learning.research.marl.ops.replay import drawn
 from fog_learning.research.marl.plan import team_plan
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.direct import DirectTasks
 from fog_sim.links import PRESETS

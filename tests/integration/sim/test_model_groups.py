@@ -17,11 +17,11 @@ from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_common.wire.control.table_delta import delta, expanded
 from fog_lab.campaigns import chaos
 from fog_lab.papers.stage import Stage, star
-from fog_learning.core.job_checks.startable import check_startable
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import job_spec
 from fog_learning.models.groups import GROUP, check_fleet
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
+from fog_learning.validation.startable import check_startable
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.shape import NodePlace

@@ -15,10 +15,10 @@ from fog_common.runtime.machine import Blob
 from fog_common.wire import tensors
 from fog_common.wire.api.requests import CancelJob, FetchResult, ReadJob, StopJob
 from fog_lab.campaigns import chaos
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import METHODS
 from fog_learning.models.groups import GROUP
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from fog_lab.campaigns import chaos
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import METHODS
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Kind
 from fog_sim.links import fleet

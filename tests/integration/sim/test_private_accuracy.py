@@ -9,9 +9,9 @@ from fog_common.privacy.ledger import spent
 from fog_common.wire.api.requests import FetchResult, ReadJob, ReadModel, ReadTop
 from fog_lab.campaigns import chaos
 from fog_lab.campaigns.private import PrivacyBook
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.noisy_accuracy import Z_95
 from fog_learning.privacy.evaluation_plan import planned_evaluations
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import nominal_costs
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation

@@ -18,10 +18,10 @@ from fog_coordinator.api.prometheus import Exporter
 from fog_lab.campaigns import chaos
 from fog_lab.campaigns.private import PrivacyBook
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.job_reader import job_from
 from fog_learning.protocols.secure.channel import Abandoned, SecureServerChannel
 from fog_learning.protocols.secure.ops import member
 from fog_learning.protocols.secure.ops.masks import GroupKeys
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import nominal_costs
 from fog_sim.faults import Fault, Schedule
 from fog_sim.local import run_local

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Command, Delivered, Event, Send
 from fog_lab.campaigns import chaos
-from fog_learning.core.job_reader import job_from
 from fog_learning.protocols.evaluator.descriptor import Evaluator
 from fog_learning.protocols.evaluator.remote import ModelRated
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import OpenBackend, shares_backend, torch_backend
 from fog_sim.faults import Fault, Kind, Schedule
 from fog_sim.world import Simulation

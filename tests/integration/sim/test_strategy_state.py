@@ -8,7 +8,7 @@ import pytest
 
 from fog_common.errors import ConfigError, OpError
 from fog_lab.campaigns import chaos
-from fog_learning.core.job_reader import job_from
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.local import run_local

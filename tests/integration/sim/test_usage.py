@@ -18,7 +18,7 @@ from fog_common.transfer import frames
 from fog_common.wire.api.jobs import ByteParts, JobStatus
 from fog_common.wire.api.requests import ReadJob
 from fog_lab.campaigns import chaos
-from fog_learning.core.job_reader import job_from
+from fog_learning.validation.job_reader import job_from
 from fog_sim import worker
 from fog_sim.costs import standin_backend, torch_backend
 from fog_sim.faults import Fault, Schedule

@@ -4,9 +4,9 @@ import pytest
 
 import foglearn
 from fog_common.errors import ConfigError
-from fog_learning.core.job_checks.retrain import captured_conflict
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import method_of
+from fog_learning.features.retraining import captured_conflict
+from fog_learning.validation.job_reader import job_from
 from support.learner_jobs import learner_spec
 from support.paths import ROOT
 

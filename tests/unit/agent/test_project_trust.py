@@ -24,7 +24,7 @@ from fog_common.files.store import stored_file
 from fog_common.runtime.machine import Peer
 from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_common.wire.files.projects import STRATEGY_BARRED, ShippedProject
-from fog_learning.core.job_reader import job_from
+from fog_learning.validation.job_reader import job_from
 
 ADA, EVE = (code_signing.private_key(code_signing.new_key()) for _ in range(2))
 TRUST = ModuleTrust(keys=(code_signing.public_line(ADA) + " ada",))

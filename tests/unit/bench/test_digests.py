@@ -11,10 +11,10 @@ from bench.digests.report import DIFFERENT, EQUAL, FAILED, NOT_COMPARED, compare
 from bench.digests.trees import Outcome, digest_of
 from safetensors.numpy import save
 
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import METHODS, resolve_method
+from fog_learning.core.registry import METHODS
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.compression import WITH_AMOUNT
+from fog_learning.validation.job_reader import job_from, resolve_method
 
 SPECS = [spec_of(name) for name in JOBS]
 ONE, OTHER = (save({"w": np.array([value], np.float32)}) for value in (1, np.nextafter(np.float32(1), np.float32(2))))

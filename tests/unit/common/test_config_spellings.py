@@ -7,7 +7,7 @@ import pytest
 from fog_agent.shared.config import AgentConfig
 from fog_common import config
 from fog_common.errors import ConfigError
-from fog_learning.core.job_reader import load_job
+from fog_learning.validation.job_reader import load_job
 
 JOB = "# Kühlung\nname: 2026\nmethod: {name: fedavg}\nmodel: {name: mlp}\ndata: {label: no, ignore: [0, 1.10, °C]}\nevaluation: {keep_best: ON}\n"
 

@@ -18,13 +18,14 @@ from fog_common.wire.api.requests import QUESTIONS, Question
 from fog_common.wire.control import messages
 from fog_learning import data
 from fog_learning.core.op import function_of
-from fog_learning.core.registry import METHODS, resolve_method
+from fog_learning.core.registry import METHODS
 from fog_learning.data.array_files import idx, npz
 from fog_learning.data.images import folders as images
 from fog_learning.data.tables import dataset
 from fog_learning.job.objectives import OBJECTIVES
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.star.trainer import Trainer, TrainerOps
+from fog_learning.validation.job_reader import resolve_method
 from foglearn.fleet.mosquitto import access_list
 from support.extension import offer
 from support.source import product

@@ -15,12 +15,12 @@ from fog_common.runtime.machine import Handle, Ref, Run
 from fog_lab.papers.backend import read_once
 from fog_lab.papers.base import ExperimentSettings, Outcome, TableRow, held, mean_std
 from fog_learning.core.backend import OpResult
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.aggregation import Rule
 from fog_learning.job.sections import JobFile
 from fog_learning.strategies.commands import merge, take
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 
 Attack = Literal["none", "sign", "labels", "nan"]
 ATTACKS: Final[dict[Attack, str]] = {

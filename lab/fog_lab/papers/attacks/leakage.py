@@ -20,7 +20,6 @@ from fog_lab.papers.base import ExperimentSettings, Gallery, Outcome, TableRow, 
 from fog_lab.testbed.secure_sum import SecureSum
 from fog_learning.compression.codecs.activations import decode_rows, encode_rows
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.torch_weights import as_arrays, as_weights
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.privacy.guard import PrivacyGuard
@@ -29,6 +28,7 @@ from fog_learning.protocols.secure.channel import Opened
 from fog_learning.protocols.secure.messages import MaskedUpdate
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.training.dp.sgd import require_opacus
+from fog_learning.validation.job_reader import job_from
 from fog_sim.local import run_local
 
 PLAIN, MASKED, PER_ROW = "no defence", "secure aggregation: its masked update", "DP per row, ε 3"

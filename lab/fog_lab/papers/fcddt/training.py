@@ -10,13 +10,13 @@ from msgspec import Struct
 
 from fog_lab.papers.base import Column, ExperimentSettings, ResultTable, held
 from fog_lab.papers.stage import Finished, Stage, star
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec, resolve_model
 from fog_learning.protocols.star import traffic as fedavg
 from fog_learning.research.centralized import costs as centralized
 from fog_learning.research.fcddt import costs as fcddt
 from fog_learning.research.fcddt.messages import Plan, cut_at
+from fog_learning.validation.job_reader import job_from
 from fog_sim.links import LAN
 
 METHOD: Final[dict[Column, str]] = {"CC": "centralized", "FL": "fedavg", "FCDDT": "fcddt"}

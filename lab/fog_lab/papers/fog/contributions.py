@@ -13,12 +13,12 @@ import torch
 from fog_lab.papers.backend import read_once
 from fog_lab.papers.base import ExperimentSettings, Outcome, ResultTable, held, interval, seeded_row
 from fog_learning.core.backend import Backend, OpResult
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.core.source_contributions import GAIN, by_slot
 from fog_learning.job.sections import JobFile
 from fog_learning.strategies.shapley import exact_shapley
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import Costs, model_costs
 from fog_sim.local import run_local
 

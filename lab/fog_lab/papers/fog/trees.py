@@ -17,10 +17,10 @@ from fog_coordinator.planning.cost import value
 from fog_coordinator.planning.tree_cost import TreeCosts, round_work
 from fog_coordinator.planning.tree_search import TreeSearch
 from fog_lab.papers.base import ExperimentSettings, Outcome, held, interval, seeded_row
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.node_profile import Place
 from fog_learning.job.sections import Placing
 from fog_learning.protocols.tree.tradeoff import LinkCosts
+from fog_learning.validation.job_reader import job_from
 
 OBJECTIVES: Final = ("latency", "energy", "bytes")
 BAR: Final = 1.1

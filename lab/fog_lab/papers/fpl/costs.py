@@ -11,7 +11,6 @@ from fog_lab.papers.backend import read_once
 from fog_lab.papers.fpl.learning import ARMS, SOURCES, FiveSources
 from fog_lab.papers.stage import Finished, Stage, StageTask, star
 from fog_learning.core.backend import OpResult
-from fog_learning.core.registry import resolve_method
 from fog_learning.core.torch_weights import Weights
 from fog_learning.data.known import known_shape
 from fog_learning.job.sections import JobFile
@@ -20,6 +19,7 @@ from fog_learning.protocols.star import traffic as fedavg
 from fog_learning.research.centralized import costs as centralized
 from fog_learning.research.vertical.costs import sizes
 from fog_learning.research.vertical.settings import JointSettings
+from fog_learning.validation.job_reader import resolve_method
 from fog_sim.cell import Cell, Terminal
 from fog_sim.costs import Costs, model_costs
 from fog_sim.exact import ExactBackend

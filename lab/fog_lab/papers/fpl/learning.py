@@ -17,11 +17,11 @@ from torch.nn.functional import cross_entropy
 
 from fog_common.runtime.machine import Numbers
 from fog_lab.papers.backend import read_once
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.training.batch_size import MOST_ROWS
+from fog_learning.validation.job_reader import job_from
 
 VIEWS: Final = {
     "blurred": "gaussian_blur",

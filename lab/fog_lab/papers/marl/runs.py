@@ -13,8 +13,6 @@ from msgspec.structs import asdict, replace
 from fog_common.wire.byte_counters import ByteUse
 from fog_lab.papers.base import difference
 from fog_lab.papers.stage import Stage, StageTask, star
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import resolve_method
 from fog_learning.data.random_streams import stream
 from fog_learning.models import resolve_model
 from fog_learning.research.environments.episodes import play_episodes
@@ -24,6 +22,7 @@ from fog_learning.research.environments.opening import open_environment
 from fog_learning.research.environments.uav_settings import UavSettings
 from fog_learning.research.marl.plan import team_plan
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.local import run_local
 from fog_sim.runs.progress import advance
 

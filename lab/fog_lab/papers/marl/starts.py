@@ -12,8 +12,8 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, above, difference, mean_std
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.local import run_local
 

@@ -9,13 +9,13 @@ import torch
 
 from fog_lab.papers.backend import read_once
 from fog_lab.papers.network_aware.fleet import MovingFleet
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.torch_weights import Weights
 from fog_learning.data.splits.arrivals import arriving_rows
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.offload.movement.problem import MovementPlan, MovementProblem
 from fog_learning.training.backends.row_sources import as_sent
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 
 MODELS: Final[dict[str, dict[str, Any]]] = {"MLP": {"name": "mlp", "hidden": [64]}, "CNN": {"name": "cnn"}}
 

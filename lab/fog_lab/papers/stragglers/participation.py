@@ -15,9 +15,9 @@ from fog_common.wire.control.slots import Slots
 from fog_lab.papers.backend import read_once
 from fog_lab.papers.base import ExperimentSettings, Outcome, TableRow, mean_std
 from fog_lab.papers.stage import CLOUD, Stage, star
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.participation import SAMPLING_RULES
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from fog_sim.links import LAN, NodeModel
 
 PARTITIONS: Final = ("iid", "dirichlet")

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from fog_lab.papers.backend import read_once
 from fog_lab.papers.stage import CLOUD, Stage, star
-from fog_learning.core.job_reader import job_from
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from fog_sim.cell import Cell
 from fog_sim.links import CellModel, NodeModel
 from fog_sim.radio.report import RadioReport, radio_report

@@ -14,13 +14,12 @@ from msgspec.structs import replace
 from fog_common.compat.deprecation import old_names
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.costs.demands import Demands
-from fog_learning.core.job_checks.train_options import idle_in_one_step
 from fog_learning.core.method import OwnKind
 from fog_learning.core.op import Arguments
 from fog_learning.core.op_table import OPS
 from fog_learning.core.round_settings import StarSettings
-from fog_learning.job.checks import refuse_idle
-from fog_learning.job.ineffective_keys import Idle
+from fog_learning.features.train_options import idle_in_one_step
+from fog_learning.job.ineffective_keys import Idle, refuse_idle
 from fog_learning.job.sections import Count, JobFile, NotNegative
 from fog_learning.models import ModelSpec
 from fog_learning.protocols.buffered.descriptor import with_asynchronous

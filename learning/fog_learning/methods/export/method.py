@@ -21,7 +21,7 @@ from fog_common.wire.serving.deployment import Precision
 from fog_learning.core.evaluation_sums import EXAMPLES
 from fog_learning.core.method import Method, Role, no_rounds
 from fog_learning.core.op import Op
-from fog_learning.job.checks import refuse_idle
+from fog_learning.job.ineffective_keys import refuse_idle
 from fog_learning.job.registered import card_learner, registered_model
 from fog_learning.job.sections import JobFile
 from fog_learning.serving.exits.choice import LEAST_ROWS

@@ -46,12 +46,12 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression.descriptor import CODING_COPIES
 from fog_learning.core.costs.large import MIXING_COPIES, training_copies
-from fog_learning.core.job_checks.train_options import idle_in_one_step
 from fog_learning.core.method import LOSS, RATING, Method, Role, ledger_of
 from fog_learning.core.op_table import rows
-from fog_learning.job.checks import refuse_idle, refuse_rule
+from fog_learning.features.train_options import idle_in_one_step
+from fog_learning.job.checks import refuse_rule
 from fog_learning.job.compression_scheme import Scheme
-from fog_learning.job.ineffective_keys import Idle
+from fog_learning.job.ineffective_keys import Idle, refuse_idle
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.gossip.collection import WINDOW
 from fog_learning.methods.gossip.messages import AskModel, Halted, Here, InRange, Model, Plan, Report, Silent, Told

@@ -17,8 +17,7 @@ from fog_learning.core.method import OwnKind
 from fog_learning.core.op import counted_steps
 from fog_learning.core.op_table import OPS, rows
 from fog_learning.core.round_settings import StarSettings
-from fog_learning.job.checks import refuse_idle
-from fog_learning.job.ineffective_keys import Idle
+from fog_learning.job.ineffective_keys import Idle, refuse_idle
 from fog_learning.job.sections import JobFile, Positive
 from fog_learning.models import ModelSpec
 from fog_learning.protocols.buffered.descriptor import with_asynchronous

@@ -36,7 +36,7 @@ from fog_learning.core.method import Method, Role, ledger_of
 from fog_learning.core.op import Op
 from fog_learning.core.op_table import rows
 from fog_learning.core.round_settings import OptimizerSettings, StarSettings
-from fog_learning.job.checks import refuse_idle
+from fog_learning.job.ineffective_keys import refuse_idle
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.buffered import costs
 from fog_learning.protocols.buffered.evaluation import ServerEvaluations, TrainerEvaluations

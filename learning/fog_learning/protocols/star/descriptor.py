@@ -45,10 +45,10 @@ from msgspec import UNSET, Struct, UnsetType
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
-from fog_learning.core.job_checks.train_options import idle_in_one_step
 from fog_learning.core.method import ModelFacts, OwnKind, Role, ledger_of
 from fog_learning.core.op_table import rows
 from fog_learning.core.round_settings import StarSettings
+from fog_learning.features.train_options import idle_in_one_step
 from fog_learning.job.ineffective_keys import Idle
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.evaluator import descriptor as evaluator

@@ -33,8 +33,7 @@ from fog_learning.core.method import LOSS, RATING, Method, OwnKind, Role
 from fog_learning.core.op import Arguments, Work, combined, counted_steps
 from fog_learning.core.op_table import OPS, Op, rows
 from fog_learning.core.round_settings import StarSettings
-from fog_learning.job.checks import refuse_idle
-from fog_learning.job.ineffective_keys import Idle
+from fog_learning.job.ineffective_keys import Idle, refuse_idle
 from fog_learning.job.sections import Count, JobFile, NotNegative, Positive
 from fog_learning.models import ModelSpec
 from fog_learning.protocols.star import descriptor as star

@@ -20,7 +20,6 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.costs.cut_codecs import CutCodec
 from fog_learning.core.evaluation_sums import EXAMPLES
 from fog_learning.core.op import Arguments
-from fog_learning.core.registry import resolve_method
 from fog_learning.core.torch_weights import Weights
 from fog_learning.research.segments import (
     Graph,
@@ -41,6 +40,7 @@ from fog_learning.training.backends.row_sources import as_sent
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.batch_size import evaluation_batch
 from fog_learning.training.local_loop import scores_of
+from fog_learning.validation.job_reader import resolve_method
 
 
 class CutPlan(Protocol):

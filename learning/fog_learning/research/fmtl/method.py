@@ -31,7 +31,7 @@ from fog_learning.core.method import LOSS, RATING, Headline, Method, OwnKind, Ro
 from fog_learning.core.op import Arguments, Op, Work
 from fog_learning.core.op_table import OPS
 from fog_learning.core.round_settings import StarSettings
-from fog_learning.job.checks import refuse_idle
+from fog_learning.job.ineffective_keys import refuse_idle
 from fog_learning.job.sections import Evaluation, JobFile
 from fog_learning.models import ModelSpec
 from fog_learning.protocols.rounds.closing import Closing

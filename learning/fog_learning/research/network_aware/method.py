@@ -16,8 +16,7 @@ from fog_learning.compression import descriptor as compression
 from fog_learning.compression.descriptor import checked_auto
 from fog_learning.core.method import LOSS, RATING, Method, Role
 from fog_learning.core.round_settings import StarSettings
-from fog_learning.job.checks import refuse_idle
-from fog_learning.job.ineffective_keys import Idle
+from fog_learning.job.ineffective_keys import Idle, refuse_idle
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.evaluator import descriptor as evaluator
 from fog_learning.protocols.offload.movement.descriptor import COST, MESSAGES, OPS, Movement, RowPlan, check_movement, may_have

@@ -10,8 +10,8 @@ from msgspec import UNSET, UnsetType
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError, OpError
 from fog_common.wire.data.inputs import FlowerStrategy
-from fog_learning.core.flower_app import ServerSide, read_server_side, server_warnings
 from fog_learning.job.sections import JobFile
+from fog_learning.validation.flower_app import ServerSide, read_server_side, server_warnings
 
 
 class FlowerServer:

@@ -23,9 +23,9 @@ from fog_common.wire.text import listed
 from fog_learning.core.array_backend import run_plain
 from fog_learning.core.arrays import ARRAY_TYPES, TYPE_NAMES, Arrays
 from fog_learning.core.backend import OpResult
-from fog_learning.core.job_checks.metrics import missing_metrics
 from fog_learning.core.model_card import short_digest
 from fog_learning.core.registry import method_of
+from fog_learning.features.metrics import missing_metrics
 from fog_learning.job.sections import JobFile
 from fog_learning.job.weights import local_name
 from fog_learning.strategies.custom import BESIDE, Untrained, config_of, dtype_beside, extras_of, first_value, model_of, returned_beside

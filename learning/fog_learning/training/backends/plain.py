@@ -18,7 +18,6 @@ from fog_common.wire.data.inputs import ExampleSet, Inputs
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.arrays import TYPE_NAMES, Arrays
 from fog_learning.core.backend import Backend, OpResult, open_backend
-from fog_learning.core.job_reader import shape_unsaid
 from fog_learning.core.model_card import shared_layout
 from fog_learning.core.op import Engine
 from fog_learning.core.registry import method_of
@@ -33,6 +32,7 @@ from fog_learning.training.backends.frozen import NO_BASE, frozen_base, may_have
 from fog_learning.training.backends.outline import SAY_SHAPE, encoded_spec, job_dataset, method_problems, model_spec
 from fog_learning.training.backends.pretrained_rows import reader_for
 from fog_learning.training.backends.unfreezing import run_aligned
+from fog_learning.validation.job_reader import shape_unsaid
 
 
 class PlainBackend:

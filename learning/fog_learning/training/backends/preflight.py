@@ -23,8 +23,6 @@ from fog_common.system.heap import release_spare
 from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
 from fog_common.wire.data.inputs import MOST_COUNTED, ExampleSet
 from fog_common.wire.tensors import layout
-from fog_learning.core.job_checks.privacy import MEASURED_SCALE
-from fog_learning.core.job_reader import shape_unsaid
 from fog_learning.core.model_card import shared_layout
 from fog_learning.core.op import function_of
 from fog_learning.core.registry import method_of, plan_of
@@ -34,6 +32,7 @@ from fog_learning.data.lazy import blocks
 from fog_learning.data.splits.public import public_digest
 from fog_learning.data.tables.columns import UNSCALED, too_many_words
 from fog_learning.data.tables.label_warnings import likely_mistakes
+from fog_learning.features.differential_privacy import MEASURED_SCALE
 from fog_learning.job.sections import Data, GivenScale, JobFile
 from fog_learning.job.views import unequal
 from fog_learning.models import is_own
@@ -46,6 +45,7 @@ from fog_learning.training.backends.frozen import NO_BASE, FrozenBase
 from fog_learning.training.backends.outline import SAY_SHAPE, method_problems
 from fog_learning.training.backends.row_sources import FileRows
 from fog_learning.training.backends.tensors import TensorBackend
+from fog_learning.validation.job_reader import shape_unsaid
 
 
 def step_on_zeros(module: nn.Module, spec: ModelSpec, dtype: torch.dtype) -> None:

@@ -58,7 +58,7 @@ class FlowerLearner(Learner):
         self._examples: int | None = None
 
     def server_side(self, client: str) -> dict[str, Any]:
-        """Return the fields of `fog_learning.core.flower_app.ServerSide`. client: the module of the ClientApp."""
+        """Return the fields of `fog_learning.validation.flower_app.ServerSide`. client: the module of the ClientApp."""
         found = self._project.describe(client, self.context.slots)
         return found | {"private": [*found["private"], *self._private_mods]}
 

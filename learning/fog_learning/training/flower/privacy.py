@@ -1,6 +1,6 @@
 """Finds the parts of a Flower app that protect its clients only together with Flower's server. Runs in the Learner's process.
 
-Each is described by a dict with the fields of `fog_learning.core.flower_app.PrivatePart`.
+Each is described by a dict with the fields of `fog_learning.validation.flower_app.PrivatePart`.
 """
 
 from __future__ import annotations

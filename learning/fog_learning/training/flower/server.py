@@ -73,7 +73,7 @@ class FlowerProject:
         return dict(config) | (proximal_config(self._settings) if kind == "train" else {})
 
     def describe(self, client: str, nodes: int) -> dict[str, Any]:
-        """Return the fields of `fog_learning.core.flower_app.ServerSide`. client: its module. nodes: with data."""
+        """Return the fields of `fog_learning.validation.flower_app.ServerSide`. client: its module. nodes: with data."""
         started, files = self._started, self._server_files(client)
         if started.strategy is None:
             return {"custom": self._unread(files), "private": named_in_source(files, Path(self._folder), used=True)}

@@ -83,7 +83,7 @@ def proximal_config(settings: Any) -> dict[str, float]:
 
 
 def describe_strategy(strategy: Any, nodes: int) -> dict[str, Any]:
-    """Return fields of `fog_learning.core.flower_app.ServerSide`. nodes: with data."""
+    """Return fields of `fog_learning.validation.flower_app.ServerSide`. nodes: with data."""
     ignored: list[str] = []
     while private_part(strategy):  # the job's section `privacy` stands for such a wrapper
         ignored += _overridden(strategy, _AGGREGATING_METHODS + _OTHER_METHODS)

@@ -11,10 +11,9 @@ from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.api.states import FINISHED
 from fog_learning.core.costs import traffic
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile
 from fog_learning.models import resolve_model
+from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation

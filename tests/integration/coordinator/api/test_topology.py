@@ -16,7 +16,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire import topics
 from fog_common.wire.api.fleet import TreeEntry
 from fog_common.wire.api.requests import PlanJob, ReadJob, ReadTree
-from fog_learning.core.job_reader import job_from
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import shares_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel

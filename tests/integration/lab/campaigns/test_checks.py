@@ -16,7 +16,7 @@ from fog_common.system.durable_files import write_durably
 from fog_lab.campaigns import chaos
 from fog_lab.campaigns.oracles import StarBook, TreeBook, Verdict
 from fog_lab.campaigns.sampled import unlike_the_draw
-from fog_learning.core.job_reader import job_from
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import standin_backend
 from fog_sim.faults import ON_FLEET, ON_NODES, Fault, Schedule
 from fog_sim.shape import uniform

@@ -12,11 +12,11 @@ import torch
 
 from fog_lab.papers.stage import Stage, StageTask, star
 from fog_learning.core.backend import OpResult
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.tree.graphs import metropolis, ring
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import Costs, model_costs
 from fog_sim.exact import ExactBackend
 from support.few import few

@@ -15,12 +15,11 @@ from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.requests import FetchResult
 from fog_common.wire.control.slots import Slots
 from fog_lab.campaigns import chaos
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import job_spec
 from fog_learning.protocols.star.messages import NoUpdate, Update
 from fog_learning.protocols.star.server import Server
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import Fleet

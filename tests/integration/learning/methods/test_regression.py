@@ -18,10 +18,10 @@ from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD
 from fog_coordinator.registry.model_card import card
 from fog_learning.core.evaluation_sums import pooled, rated_numbers
-from fog_learning.core.job_reader import job_from, load_job
 from fog_learning.data import Columns, load_dataset
 from fog_learning.job.sections import Evaluation, JobFile, job_spec
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from, load_job
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation

@@ -11,12 +11,11 @@ import torch
 from fog_common.errors import ConfigError, OpError
 from fog_lab.papers.stage import Stage, star
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import resolve_method
 from fog_learning.data import load_dataset
 from fog_learning.data.random_streams import stream
 from fog_learning.research.distill.ops.consensus import others_mean
 from fog_learning.training.backends.plain import PlainBackend
+from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.costs import model_costs
 from fog_sim.exact import ExactBackend
 

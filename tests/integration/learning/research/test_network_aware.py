@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_learning.core.job_reader import job_from
 from fog_learning.data.splits.arrivals import arriving_rows
 from fog_learning.job.participation import lot
+from fog_learning.validation.job_reader import job_from
 from fog_sim.exact import ExactBackend
 from support.inline import Inline
 

@@ -8,9 +8,9 @@ import pytest
 import yaml
 
 from fog_common.errors import ConfigError
-from fog_learning.core.job_checks.train_options import OPTIONS
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import METHODS
+from fog_learning.features.train_options import OPTIONS
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.local import run_local
 from support.paths import ROOT

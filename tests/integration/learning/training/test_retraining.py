@@ -15,13 +15,13 @@ from fog_common.privacy.budget import PrivacyBudget
 from fog_common.wire.control.messages import DesiredJob
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.learner import LearnerSection
 from fog_learning.training.backends.learner import LearnerBackend
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.training.captured import CAPTURED, write_captured
 from fog_learning.training.process.parent import LearnerProcess
 from fog_learning.training.throttling import Pacer
+from fog_learning.validation.job_reader import job_from
 
 RETRAIN = {"name": "m", "method": {"name": "fedavg"}, "retrain": {"model": "m:1"}}
 

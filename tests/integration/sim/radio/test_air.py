@@ -17,9 +17,9 @@ from fog_common.wire.api.requests import ReadJob
 from fog_lab.campaigns import chaos
 from fog_lab.campaigns.vectors import VectorBook
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.torch_weights import as_arrays
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import nominal_costs, torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import LAN, AirModel, CellModel, Fleet, SchedulerModel, Station

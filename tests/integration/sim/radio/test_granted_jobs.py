@@ -13,9 +13,9 @@ from fog_lab.campaigns import chaos
 from fog_lab.campaigns.granted import over_budget
 from fog_lab.papers.base import ExperimentSettings
 from fog_lab.papers.wireless import scheduling
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import job_spec
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import OpenBackend, standin_backend, torch_backend
 from fog_sim.faults import Schedule
 from fog_sim.links import CellModel, Fleet, NodeModel, SchedulerModel, Station

@@ -26,8 +26,8 @@ from fog_common.wire.control.messages import DesiredJob, Placement, WorkerState
 from fog_common.wire.control.preflight_findings import ClassSet
 from fog_common.wire.data.inputs import ExampleSet
 from fog_lab.campaigns import chaos
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile
+from fog_learning.validation.job_reader import job_from
 from fog_sim.disk import JobDisk
 from fog_sim.standins.integers import StandinBackend
 

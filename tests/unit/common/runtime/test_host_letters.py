@@ -19,10 +19,10 @@ from fog_common.transfer.endpoint import PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_lab.campaigns import chaos
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import METHODS, resolve_method
+from fog_learning.core.registry import METHODS
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.star.server import Server
+from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.disk import JobDisk
 from fog_sim.standins.integers import StandinBackend
 

@@ -8,8 +8,8 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Blob, Finish, RoundRecord
 from fog_common.wire.control.messages import Heartbeat
 from fog_coordinator.api.prometheus import Exporter
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import METHODS, resolve_method
+from fog_learning.core.registry import METHODS
+from fog_learning.validation.job_reader import job_from, resolve_method
 from support.reports import MeasuringNode, beat
 from support.stand_ins import SPEC, StandIn, World
 

@@ -16,8 +16,8 @@ from fog_common.wire.control.messages import Desired, Placement, encode
 from fog_coordinator.fleet.contacts import Contacts
 from fog_coordinator.fleet.table_excerpts import Excerpts
 from fog_coordinator.state.effects import Tell
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import method_of
+from fog_learning.validation.job_reader import job_from
 from support.few import few
 from support.stand_ins import SPEC, StandIn, World
 

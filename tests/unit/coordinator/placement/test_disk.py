@@ -13,7 +13,7 @@ from fog_agent.shared.hardware_probes import on_sd_card
 from fog_coordinator.planning import planner
 from fog_coordinator.planning.free_tasks import worker_bytes
 from fog_learning.core.costs.demands import LIGHT_BYTES
-from fog_learning.core.job_reader import job_from
+from fog_learning.validation.job_reader import job_from
 from support.stand_ins import StandIn, World
 
 LARGE = {"model": {"name": "mlp", "hidden": [4962, 4962]}, "data": {"name": "digits"}, "evaluation": {"where": "none"}}

@@ -23,12 +23,12 @@ from fog_coordinator.planning.greedy import greedy, room_for_all
 from fog_coordinator.planning.planner import Plan, Planned, plans, ways
 from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.costs.demands import WORKER_BYTES, Demands, Phase
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.method import Method, Role
 from fog_learning.core.registry import METHODS
 from fog_learning.job.node_profile import Place
 from fog_learning.job.sections import JobFile, Placing
 from fog_learning.models import ModelSpec
+from fog_learning.validation.job_reader import job_from
 from support.extension import offer
 from support.few import draws
 from support.places import altered

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from fog_coordinator.planning.free_tasks import free_tasks, worker_bytes
 from fog_learning.core.costs.demands import WORKER_BYTES
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.method import Method, Role
 from fog_learning.core.registry import METHODS
 from fog_learning.job.sections import JobFile
+from fog_learning.validation.job_reader import job_from
 from support.stand_ins import StandIn, World
 
 MACHINE = METHODS["fedavg"].roles[0].machine

@@ -15,10 +15,10 @@ from fog_coordinator.planning import planner
 from fog_coordinator.planning.cost import step_cost, value
 from fog_coordinator.planning.planner import plans
 from fog_learning.core.costs.demands import Demands, Phase
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import METHODS
 from fog_learning.job.node_profile import Place
 from fog_learning.job.sections import Placing
+from fog_learning.validation.job_reader import job_from
 from support.places import place
 from support.stand_ins import StandIn, World
 

@@ -11,8 +11,8 @@ from fog_common.wire.api.states import ONLINE
 from fog_common.wire.control.messages import Profile
 from fog_coordinator.placement import tree
 from fog_coordinator.state.nodes.node import Node
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import Layer, Topology
+from fog_learning.validation.job_reader import job_from
 
 FOG = {"method": {"name": "fog"}, "nodes": {"select": {"tier": ["thing"]}}}
 

@@ -10,10 +10,10 @@ import pytest
 from fog_common.errors import ConfigError
 from fog_coordinator.planning.cost import value
 from fog_coordinator.planning.planner import Plan, plans, shortlist
-from fog_learning.core.job_reader import job_from, load_job
 from fog_learning.core.registry import METHODS
 from fog_learning.job.objectives import OBJECTIVES, Cost, Objective, Prices
 from fog_learning.job.sections import Placing
+from fog_learning.validation.job_reader import job_from, load_job
 from support.places import altered, place
 
 PI = place("pi-1", flops=1e9, op_s=0.001, rtt_s=0.01, bytes_s=1e6)

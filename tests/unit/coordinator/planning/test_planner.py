@@ -11,10 +11,10 @@ from fog_coordinator.planning import planner
 from fog_coordinator.planning.cost import step_cost, value
 from fog_coordinator.planning.planner import plans
 from fog_learning.core.costs.demands import Demands, Phase
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import METHODS
 from fog_learning.job.node_profile import USUAL_MESSAGE_S, Place
 from fog_learning.job.objectives import OBJECTIVES
+from fog_learning.validation.job_reader import job_from
 from support.places import altered, place
 
 SLOW = place("slow", flops=1e9, op_s=0.001, rtt_s=0.01, bytes_s=1e6, idle_w=2.0, core_w=1.0, byte_j=1e-6)

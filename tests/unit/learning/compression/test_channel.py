@@ -10,9 +10,9 @@ from fog_agent.worker.hosting import program_of
 from fog_common.runtime.machine import Blob, Handle, Ran, Ref, Run
 from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
 from fog_learning.compression.messages import Delivery
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
+from fog_learning.validation.job_reader import job_from
 
 TERNARY = {"compression": {"up": {"ternary": 0.1}}}
 FIRST = Ran(("first",), {"reference": Handle("w1")}, {"digest": 1.0, "bytes": 1000.0})

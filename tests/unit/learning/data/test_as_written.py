@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_learning.core.job_reader import job_from
 from fog_learning.data import Columns, load_dataset
+from fog_learning.validation.job_reader import job_from
 
 
 def test_all_columns_but_the_first_usual_label_are_features_in_the_order_of_the_file(tmp_path):

@@ -15,7 +15,6 @@ from fog_common.errors import ConfigError
 from fog_common.sealing.vocabulary import words_of
 from fog_common.wire.data.inputs import ExampleSet, InputColumn, Inputs, NodeColumn
 from fog_coordinator.preflight.consistency import _misfit_examples, _unequal_forms
-from fog_learning.core.job_reader import job_from
 from fog_learning.data import DataError, Dataset, load_dataset
 from fog_learning.data.moments import examples_of
 from fog_learning.data.requests.dataframes import encoded_columns
@@ -25,6 +24,7 @@ from fog_learning.data.tables.encoding import encoded_rows
 from fog_learning.job.sections import Data, JobFile
 from fog_learning.training.backends.outline import whole_dataset
 from fog_learning.training.backends.preflight import column_problems
+from fog_learning.validation.job_reader import job_from
 from support.rooms import JOB, LOCAL, write_rooms
 
 

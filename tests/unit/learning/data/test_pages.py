@@ -9,11 +9,11 @@ from typing import get_args
 import pytest
 import yaml
 
-from fog_learning.core.job_reader import job_from
 from fog_learning.data.contents import contents
 from fog_learning.job.sections import JobFile
 from fog_learning.job.views import Transform
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from support.paths import ROOT
 
 PAGE = (ROOT / "docs/how-to/data.md").read_text(encoding="utf-8")

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_learning.core.job_reader import job_from
 from fog_learning.data import DataError, Dataset, partition
 from fog_learning.data.splits.public import public_digest, set_aside, with_named
 from fog_learning.job.sections import Partition, job_spec
+from fog_learning.validation.job_reader import job_from
 
 X, Y = np.arange(200.0).reshape(100, 2), np.arange(100) % 10
 ROWS = Dataset("rows", X, Y, X[:0], Y[:0], 10, features=("a", "b"))

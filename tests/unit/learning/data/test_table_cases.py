@@ -12,11 +12,11 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fog_learning.core.job_reader import job_from
 from fog_learning.data import Columns, DataError, Dataset, load_dataset
 from fog_learning.data.contents import contents
 from fog_learning.data.requests.prediction_inputs import load_asked
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 
 NAMES = ("temperature", "pressure", "speed", "label")
 CLASSES = ("idle", "running", "worn bearing")

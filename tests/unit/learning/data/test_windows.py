@@ -15,7 +15,6 @@ from fog_common.errors import ConfigError
 from fog_common.wire.data.windows import Windowing
 from fog_coordinator.preflight.consistency import _misfit_examples, _unequal_forms
 from fog_coordinator.serving.rollout_candidate import _changes
-from fog_learning.core.job_reader import job_from
 from fog_learning.data import Columns, DataError, Dataset, load_dataset
 from fog_learning.data.moments import examples_of
 from fog_learning.data.requests.prediction_inputs import Asked, load_asked
@@ -23,6 +22,7 @@ from fog_learning.data.scaling import inputs_of
 from fog_learning.data.series import windows
 from fog_learning.data.series.holdout import split_by_time
 from fog_learning.data.splits.exit_holdout import exit_split
+from fog_learning.validation.job_reader import job_from
 from support.serving import SIGNATURE
 
 HOW = Windowing(4, 2, "t", "unit")

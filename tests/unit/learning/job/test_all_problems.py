@@ -8,8 +8,8 @@ import pytest
 
 from fog_common import config
 from fog_common.errors import ConfigError
-from fog_learning.core.job_checks.all_problems import MAX_PROBLEMS
-from fog_learning.core.job_reader import job_from, job_in
+from fog_learning.validation.all_problems import MAX_PROBLEMS
+from fog_learning.validation.job_reader import job_from, job_in
 from fogctl.show.output import Output
 
 LEARNER = 'name: a\nmethod: {name: fedavg}\nlearner: {import: "mine:Mine"}\n'

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import METHODS
 from fog_learning.job.sections import job_spec
 from fog_learning.models import resolve_model
+from fog_learning.validation.job_reader import job_from
 
 SPEC = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "autoencoder"}, "loss": "reconstruction"}
 

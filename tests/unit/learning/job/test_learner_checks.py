@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_learning.core.job_reader import job_from, load_job
 from fog_learning.job.sections import job_spec
+from fog_learning.validation.job_reader import job_from, load_job
 from support.learner_jobs import learner_spec
 
 

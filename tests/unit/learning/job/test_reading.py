@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_learning.core.job_reader import job_from, load_job
 from fog_learning.job.sections import JobFile, Partition, job_spec
+from fog_learning.validation.job_reader import job_from, load_job
 from support.paths import ROOT
 
 EXAMPLES = sorted((ROOT / "examples").glob("*.yaml"))

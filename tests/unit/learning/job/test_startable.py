@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_learning.core.job_reader import job_from, job_in
+from fog_learning.validation.job_reader import job_from, job_in
 from support.idle_keys import FEDERATED, VIEWS, Case
 
 OWN = "model={import: 'own:Net'}"

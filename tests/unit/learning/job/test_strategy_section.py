@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_learning.core.job_reader import job_from, load_job
 from fog_learning.job.sections import job_spec
+from fog_learning.validation.job_reader import job_from, load_job
 
 JOB = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp"}}
 MINE = {"import": "mine:Mine"}

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_coordinator.planning.planner import ways
 from fog_learning.core.costs.demands import expected_steps
-from fog_learning.core.job_checks.train_options import OPTIONS, check_train_options
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.op_table import OPS
+from fog_learning.features.train_options import OPTIONS, check_train_options
 from fog_learning.job.sections import JobFile, job_spec
+from fog_learning.validation.job_reader import job_from
 
 
 def job(train: dict[str, Any], **sections: Any) -> JobFile:

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import job_spec
+from fog_learning.validation.job_reader import job_from
 
 METHOD = {"name": "marl", "agents": 3, "environment": {"name": "uav"}}
 JOB = {"name": "team", "method": METHOD, "model": {"name": "mlp"}}

@@ -12,8 +12,8 @@ import pytest
 from fog_agent.shared.config import load_config as agent_config
 from fog_common.errors import ConfigError
 from fog_coordinator.shell.config import load_config as coordinator_config
-from fog_learning.core.job_reader import job_from, load_job
-from fog_learning.core.registry import METHODS, resolve_method, rounds_of
+from fog_learning.core.registry import METHODS
+from fog_learning.validation.job_reader import job_from, load_job, resolve_method, rounds_of
 from foglearn.settings import settings as fogctl_config
 from support.dice import install_dice
 from support.stand_ins import World

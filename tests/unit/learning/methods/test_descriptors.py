@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.telemetry.metrics import BY_NAME
 from fog_common.wire.api.json_form import TAKEN
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.method import BY_LOSS, Headline
-from fog_learning.core.registry import METHODS, Methods, resolve_method
+from fog_learning.core.registry import METHODS, Methods
+from fog_learning.validation.job_reader import job_from, resolve_method
 from support.dice import install_dice
 from support.extension import offer
 

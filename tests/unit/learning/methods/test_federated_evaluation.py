@@ -11,13 +11,12 @@ import torch
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Numbers
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile
 from fog_learning.models.build import build
 from fog_learning.models.joint import network
 from fog_learning.research.vertical.ops.training import joint_of
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.local import run_local
 from support import uncut
 from support.inline import Inline

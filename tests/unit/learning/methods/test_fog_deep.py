@@ -8,9 +8,9 @@ import pytest
 
 from fog_common.errors import ConfigError, OpError
 from fog_common.runtime.machine import Command, Event, Finish, Peer, Run, Save, Send
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile, Stragglers, Topology, Train
 from fog_learning.protocols.tree.messages import Call, Contribution
+from fog_learning.validation.job_reader import resolve_method
 from fog_sim.standins import shares_ops
 from fog_sim.standins.shares_ops import SLOTS, examples, gain, shares
 from support.few import few

@@ -11,7 +11,6 @@ from fog_common.errors import ConfigError, OpError
 from fog_common.runtime.machine import Blob, Cast, Close, Command, Delivered, Event, Finish, Handle, Joined, Left, Peer, Ran, Run, Send, Started
 from fog_common.runtime.ref_traversal import refs_in
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.registry import resolve_method
 from fog_learning.core.round_log import Ledger
 from fog_learning.job.sections import Evaluation, JobFile, Stragglers, Train
 from fog_learning.methods.gossip.messages import AskModel, Here, Report, Told
@@ -19,6 +18,7 @@ from fog_learning.methods.gossip.observer import NEWER, Observer
 from fog_learning.methods.gossip.peer import GossipPeer
 from fog_learning.protocols.tree.graphs import components, edges_of, ring, without
 from fog_learning.protocols.tree.mixing import Share
+from fog_learning.validation.job_reader import resolve_method
 from fog_sim.standins.shares_ops import OPS, SLOTS, examples, flat, shares
 from support.few import few
 from support.schedules import Faults, Schedule, Seat

@@ -14,11 +14,10 @@ from fog_lab.campaigns.vectors import BUFFER, VectorBook
 from fog_learning.compression.codecs.coding import decode, encode
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.tree.graphs import metropolis, ring
+from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.standins.shares_ops import examples
 from support.few import few
 from support.inline import Inline

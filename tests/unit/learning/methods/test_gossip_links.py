@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Cast, Command, Delivered, Handle, Joined, Left, Peer, Ran, Run, Started, Woke
 from fog_common.wire.facts import NodeLink
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile, Train
 from fog_learning.methods.gossip.messages import Here, Silent
 from fog_learning.methods.gossip.peer import GossipPeer
+from fog_learning.validation.job_reader import resolve_method
 
 ADA, BOB = (Peer(name, "peer", slot, name, "home", "edge", incarnation=1) for slot, name in enumerate(("ada", "bob")))
 TRAINED = Ran(("trained", 1), {"weights": Handle("trained")}, {"examples": 10, "loss": 1.0})

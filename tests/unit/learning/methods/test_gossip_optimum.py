@@ -13,14 +13,13 @@ from torch.nn.functional import one_hot
 
 from fog_common.errors import ConfigError
 from fog_learning.core.backend import OpResult
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import resolve_method
 from fog_learning.data import Dataset
 from fog_learning.job.sections import Evaluation, JobFile, Train
 from fog_learning.methods.gossip.peer import GossipPeer
 from fog_learning.protocols.tree.graphs import metropolis, ring
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.training.losses import Loss, hits
+from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.standins.shares_ops import OPS, examples
 from support.few import few
 from support.inline import Inline

@@ -32,13 +32,12 @@ from fog_common.wire.control.slots import Slots
 from fog_lab.campaigns.last_models import flat, scores
 from fog_lab.campaigns.vectors import VectorBook
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import resolve_method
 from fog_learning.methods.gossip.collection import WINDOW
 from fog_learning.methods.gossip.messages import AskModel, Here, Report, Told
 from fog_learning.methods.gossip.observer import Observer
 from fog_learning.protocols.evaluator.remote import ModelRated
 from fog_learning.protocols.rounds.origin import of_parts, parts_of
+from fog_learning.validation.job_reader import job_from, resolve_method
 
 ROUNDS = 2
 

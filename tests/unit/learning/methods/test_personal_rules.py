@@ -12,10 +12,10 @@ from torch.func import functional_call
 from torch.nn.functional import cross_entropy
 
 from fog_common.runtime.machine import Run
-from fog_learning.core.job_reader import job_from
 from fog_learning.protocols.star.trainer import Trainer
 from fog_learning.training.adaptation import adapt
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from fog_sim.replay import replay
 from support.few import few
 from support.inline import Inline

@@ -6,8 +6,8 @@ import pytest
 
 from fog_common.runtime import machine
 from fog_common.wire.control import messages
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import METHODS, method_of
+from fog_learning.validation.job_reader import job_from
 
 TAGS = {
     "fedavg": "Round Update Trouble RateModel ModelRated C U Behind CatchUp Given Shared AskFirstWeights FirstWeights",

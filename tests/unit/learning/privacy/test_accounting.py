@@ -13,10 +13,10 @@ from fog_common.privacy.ledger import Entry, LedgerFolder, spent
 from fog_common.runtime.checkpoints.task_log import MemoryLog
 from fog_lab.campaigns.private import PrivacyBook
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.job_reader import job_from
 from fog_learning.privacy.guard import PrivacyGuard
 from fog_learning.privacy.noise import SecretStream
 from fog_learning.privacy.secrets import NodeSecrets
+from fog_learning.validation.job_reader import job_from
 
 ENTRY = Entry("job@1", 1, "row", 1.0, 0.1, 50)
 

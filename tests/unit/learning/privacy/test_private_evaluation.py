@@ -19,7 +19,6 @@ from fog_common.runtime.checkpoints.task_log import MemoryLog
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.evaluation_sums import federated_numbers
 from fog_learning.core.job_metrics import JobMetrics
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.noisy_accuracy import ACCURACY, VARIANCE, noisy_part
 from fog_learning.core.op import FINAL
 from fog_learning.data.base import Dataset
@@ -27,6 +26,7 @@ from fog_learning.privacy.guard import PrivacyGuard
 from fog_learning.privacy.secrets import NodeSecrets
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.training.torch_learner.private_evaluation import count_correct
+from fog_learning.validation.job_reader import job_from
 
 ROUNDS = 3
 JOB = {

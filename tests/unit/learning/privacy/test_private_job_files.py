@@ -8,8 +8,8 @@ from fog_common.errors import ConfigError
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.runtime.machine import Peer
 from fog_common.wire.control.messages import DesiredJob, Placement
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import job_spec
+from fog_learning.validation.job_reader import job_from
 
 JOB = {"name": "job", "method": {"name": "fedavg"}, "model": {"name": "mlp"}}
 SECURE, ROW, NODE = ("privacy: {secure_aggregation: true}", "privacy: {dp: {epsilon: 3}}", "privacy: {dp: {epsilon: 3, unit: node}}")

@@ -9,11 +9,11 @@ import torch
 
 from fog_common.errors import ConfigError, Refused
 from fog_common.runtime.machine import Blob, Command, Delivered, Event, Finish, Joined, Peer, Run, Save, Send, Started
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import Data, Evaluation, JobFile, Partition, Privacy, Stragglers, Train
 from fog_learning.research.centralized.center import Center, SampleSource
 from fog_learning.research.centralized.messages import AskSamples, NoSamples, Samples
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import resolve_method
 from support.few import few
 from support.inline import Inline
 from support.schedules import Faults, Op, Schedule, Seat

@@ -24,11 +24,11 @@ from fog_common.runtime.machine import (
     Send,
     Started,
 )
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile, Stragglers
 from fog_learning.research.fcddt.front import Front
 from fog_learning.research.fcddt.messages import Cut, Features, FrontRows, Go, Heads, Local, NoStep, Plan, Step, cut_at
 from fog_learning.research.fcddt.trunk import Trunk
+from fog_learning.validation.job_reader import resolve_method
 from support.symbolic import job
 
 # -- the trunk, step by step -------------------------------------------------------------------

@@ -16,13 +16,12 @@ from fog_common.wire.control.pair_matrix import MOST_PAIRED, pair_matrix
 from fog_common.wire.data.inputs import Scale
 from fog_lab.papers.personalised.fmtl_runs import MOCHA, optimum
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import resolve_method
 from fog_learning.data import Dataset
 from fog_learning.data.random_streams import stream
 from fog_learning.protocols.star.messages import RoundCall, Update
 from fog_learning.training.backends.plain import PlainBackend
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from, resolve_method
 from support.few import few
 from support.inline import Inline
 

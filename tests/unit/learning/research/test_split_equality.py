@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from torch.utils.flop_counter import FlopCounterMode
 
 from fog_common.errors import OpError
-from fog_learning.core.registry import resolve_method
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.participation import Participation, lot
 from fog_learning.job.sections import JobFile
@@ -26,6 +25,7 @@ from fog_learning.research.fcddt import costs as fcddt_traffic
 from fog_learning.research.fcddt.messages import Plan
 from fog_learning.research.fcddt.ops import packed
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import resolve_method
 from support import uncut
 from support.few import few
 from support.inline import Inline

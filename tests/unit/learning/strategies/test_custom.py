@@ -12,11 +12,11 @@ import pytest
 import foglearn
 from fog_common.errors import OpError
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.job_reader import job_from
 from fog_learning.strategies import custom
 from fog_learning.training.backends.strategy import StrategyProcess
 from fog_learning.training.process import pipe
 from fog_learning.training.process.strategy_child import StrategyCode
+from fog_learning.validation.job_reader import job_from
 
 JOB = job_from({"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "strategy": {"import": "mine:Mine"}})
 BACKEND = SimpleNamespace(untrained=custom.Untrained({"seen"}))

@@ -11,11 +11,11 @@ import pytest
 import torch
 
 from fog_common.runtime.machine import Handle
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import plan_of
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.sections import Train
 from fog_learning.strategies.commands import ServerStrategy
+from fog_learning.validation.job_reader import job_from
 from support.backends import JOB, backend_for, first_of
 
 

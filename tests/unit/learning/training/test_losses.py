@@ -11,10 +11,10 @@ import torch
 from fog_common.errors import ConfigError
 from fog_learning.core.anomaly_scores import with_threshold
 from fog_learning.core.evaluation_sums import rated_numbers
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.method import BY_LOSS
 from fog_learning.job.sections import Data, JobFile
 from fog_learning.training.losses import LOSSES
+from fog_learning.validation.job_reader import job_from
 from fog_sim.standins.integers import StandinBackend
 from support.backends import JOB, backend_for
 

@@ -15,8 +15,8 @@ from fog_common.wire.api.json_form import YIELDING, shown_round
 from fog_common.wire.api.slots import EvaluatedPeer
 from fog_common.wire.types import FEW
 from fog_learning.core.class_counts import MATRIX_CLASSES, MOST_CLASSES, MOST_PER_CALL, RESERVED
-from fog_learning.core.job_reader import job_from
 from fog_learning.training.metrics import Count, as_numbers, class_counts
+from fog_learning.validation.job_reader import job_from
 from fogctl.show.history import COSTS, REMARKS
 from support.learner_jobs import learner_spec
 

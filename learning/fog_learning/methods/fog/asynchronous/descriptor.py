@@ -19,7 +19,7 @@ from msgspec.structs import asdict, replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.method import Method
-from fog_learning.job.checks import refuse_idle
+from fog_learning.job.ineffective_keys import refuse_idle
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fog.aggregator import Aggregator
 from fog_learning.methods.fog.asynchronous.members import AsyncAggregator, AsyncLeaf, Uplink

@@ -13,10 +13,10 @@ from fog_common.runtime.machine import Peer
 from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.row_movement import RowPlace
 from fog_common.wire.data.consent import Sharing, row_refusal
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.offload.movement.messages import RowNode, RowReport
 from fog_learning.protocols.offload.movement.planner import FlowPlanner
+from fog_learning.validation.job_reader import resolve_method
 
 INSTALL: Final = "pip install 'foglearn[planner]'"
 SAMPLE: Final = 100

@@ -24,7 +24,6 @@ from fog_common.errors import OpError
 from fog_learning.core.backend import OpResult
 from fog_learning.core.costs.cut_codecs import CutCodec
 from fog_learning.core.op import Arguments
-from fog_learning.core.registry import resolve_method
 from fog_learning.core.torch_weights import Weights
 from fog_learning.data.random_streams import stream
 from fog_learning.models.build import build
@@ -50,6 +49,7 @@ from fog_learning.training.backends.row_sources import as_sent
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.batch_size import evaluation_batch
 from fog_learning.training.optimizers import state_of
+from fog_learning.validation.job_reader import resolve_method
 
 COLUMNS: Final = "junction.columns."
 """Prefix of the junction layer's columns of a slot."""

@@ -13,8 +13,8 @@ from fog_common.errors import ConfigError, JobFailed
 from fog_lab.campaigns import chaos
 from fog_lab.campaigns.teams import TeamBook
 from fog_learning.core.backend import OpResult
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.local import run_local

@@ -16,8 +16,6 @@ import fog_learning
 from fog_common.errors import ConfigError
 from fog_common.files.store import MemoryFiles
 from fog_common.wire.serving.deployment import ExitHead
-from fog_learning.core.job_checks.startable import check_startable
-from fog_learning.core.job_reader import job_from
 from fog_learning.data import load_dataset
 from fog_learning.data.splits.exit_holdout import is_held
 from fog_learning.models import resolve_model
@@ -30,6 +28,8 @@ from fog_learning.serving.export.precision import with_float16, with_int8
 from fog_learning.serving.export.result import result_model
 from fog_learning.serving.export.source import check_claimed
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
+from fog_learning.validation.startable import check_startable
 from fog_sim import worker
 from support.exported import answer, small_result
 from support.exporting import Fleet

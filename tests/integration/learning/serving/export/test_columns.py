@@ -21,7 +21,6 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.data.inputs import InputColumn, Inputs, Scale
 from fog_common.wire.serving.deployment import Release, ServedColumn
-from fog_learning.core.job_reader import job_from
 from fog_learning.data import Dataset
 from fog_learning.data.tables.encoding import encoded_rows
 from fog_learning.serving.export.blocks import exactly_cut
@@ -42,6 +41,7 @@ from fog_learning.serving.inference.session import ModelSession
 from fog_learning.serving.providers.choice import Providers, Source
 from fog_learning.serving.runtime import model_ops
 from fog_learning.serving.runtime.onnx_backend import OnnxBackend
+from fog_learning.validation.job_reader import job_from
 from foglearn.prediction import input_arrays
 from support.exported import answer, small_export, small_result
 from support.serving import serving_job

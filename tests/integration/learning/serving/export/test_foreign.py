@@ -16,12 +16,12 @@ from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
 from fog_common.files.store import SPARE_BYTES, MemoryFiles
 from fog_common.wire.serving.deployment import Release, TensorSpec
-from fog_learning.core.job_reader import job_from
 from fog_learning.serving.export.evaluation import RawRows, metrics
 from fog_learning.serving.export.source import check_claimed, export_source
 from fog_learning.serving.export.trial_run import TrialSession
 from fog_learning.serving.inference.session import ModelSession
 from fog_learning.serving.runtime.onnx_backend import OnnxBackend
+from fog_learning.validation.job_reader import job_from
 from support.exported import small_export, small_result
 from support.serving import serving_job
 

@@ -16,7 +16,6 @@ import fog_learning
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.data.inputs import Inputs, Scale
 from fog_coordinator.security.operators import Operators
-from fog_learning.core.job_reader import job_from
 from fog_learning.data import load_dataset
 from fog_learning.data.scaling import inputs_of, own_scale
 from fog_learning.models import resolve_model
@@ -25,6 +24,7 @@ from fog_learning.serving.export.evaluation import RawRows, metrics
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.export.trial_run import TrialSession
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from fog_sim import worker
 from support.exported import answer, small_result, with_card
 from support.exporting import JOB, Fleet

@@ -21,12 +21,12 @@ import foglearn
 from fog_common.errors import ConfigError, Refused
 from fog_common.files.store import MemoryFiles
 from fog_common.wire.api.jobs import ModelCard
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.model_card import job_card, short_digest
 from fog_learning.serving.export.files import checked_file
 from fog_learning.serving.export.learner import exported_files
 from fog_learning.serving.export.source import check_claimed, export_source
 from fog_learning.serving.export.writing import write
+from fog_learning.validation.job_reader import job_from
 from support import exported_learners
 from support.exported import answer, small_result, with_card
 from support.exporting import Fleet

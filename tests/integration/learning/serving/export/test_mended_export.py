@@ -16,10 +16,10 @@ import foglearn
 from fog_common.disclosure import as_problem
 from fog_common.wire.files.projects import pinned_project
 from fog_coordinator.registry.projects import project_digests
-from fog_learning.core.job_reader import job_from
 from fog_learning.serving.export.trial_run import TrialSession
 from fog_learning.training.backends.learner import LearnerBackend
 from fog_learning.training.process import export_trial
+from fog_learning.validation.job_reader import job_from
 from support import exported_learners
 from support.exporting import Fleet
 

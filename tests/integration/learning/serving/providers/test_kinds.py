@@ -8,12 +8,12 @@ import pytest
 
 from fog_common.errors import OpError
 from fog_common.wire.serving.deployment import ProviderState
-from fog_learning.core.job_reader import job_from
 from fog_learning.serving.inference.onnx_sessions import built_providers, runtime_session
 from fog_learning.serving.providers import sessions
 from fog_learning.serving.providers.choice import Providers
 from fog_learning.serving.providers.survey import SQUARE
 from fog_learning.serving.runtime.onnx_backend import OnnxBackend
+from fog_learning.validation.job_reader import job_from
 from support.providers import KINDS, Local, loaded
 from support.serving import serving_job
 

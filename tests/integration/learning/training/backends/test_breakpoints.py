@@ -7,10 +7,10 @@ import time
 import pytest
 
 from fog_common.errors import OpError
-from fog_learning.core.job_reader import job_from
 from fog_learning.training.backends import learner
 from fog_learning.training.backends.learner import LearnerBackend
 from fog_learning.training.process import terminal
+from fog_learning.validation.job_reader import job_from
 from support.learner_jobs import PROJECT, learner_spec
 
 CODE = """\

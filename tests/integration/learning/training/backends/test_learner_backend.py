@@ -12,10 +12,10 @@ from fog_common.errors import OpError
 from fog_common.system import child_process
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.job_reader import job_from
 from fog_learning.training.backends import learner
 from fog_learning.training.backends.learner import LearnerBackend
 from fog_learning.training.process.parent import MOST_LINES
+from fog_learning.validation.job_reader import job_from
 from support.learner_jobs import PROJECT, faulty_spec, learner_spec, line_of
 
 

@@ -8,7 +8,6 @@ import pytest
 import torch
 
 from fog_common.errors import ConfigError
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import job_spec
 from fog_learning.privacy.noise import Mechanism
 from fog_learning.strategies.base import Update, Updates
@@ -16,6 +15,7 @@ from fog_learning.training.backends.learner import LearnerBackend
 from fog_learning.training.backends.strategy import StrategyProcess
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.training.seeding import seed_from_secret
+from fog_learning.validation.job_reader import job_from
 
 MODULE_LEVEL = """
 import torch, foglearn

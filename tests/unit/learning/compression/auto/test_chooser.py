@@ -16,9 +16,9 @@ from fog_common.wire.facts import NodeLink
 from fog_learning.compression.auto.chooser import HARSHEST, HEADER_BYTES, HOLD, MILDEST, LossTrend, SchemeChooser
 from fog_learning.compression.auto.ladder import CLOSE, ROUNDS, NodeCosts, Pricing, Rung
 from fog_learning.core.costs.codec_sizes import payload_bytes
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.objectives import Prices
+from fog_learning.validation.job_reader import job_from
 
 VALUES = 101_770
 SIZES = {scheme: payload_bytes(scheme, [(VALUES,)]) for scheme in ROUNDS}

@@ -16,12 +16,11 @@ from fog_common.errors import ConfigError, OpError
 from fog_common.wire.serving.deployment import TensorSpec
 from fog_learning.compression.codecs.activations import decode_rows, encode_rows
 from fog_learning.core.costs.cut_codecs import coded_row_bytes
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.compression import CodecChoice
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.research.segments import packed, unpacked
 from fog_learning.serving.inference import segments
+from fog_learning.validation.job_reader import job_from, resolve_method
 from support.few import draws
 from support.serving import serving_job
 

@@ -11,11 +11,10 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError, OpError
 from fog_common.runtime.machine import Command, Delivered, Handle, Joined, Measure, Peer, Ran, Run, Send, Started
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fog.asynchronous.messages import ClusterEmpty, ClusterUpdate
 from fog_learning.protocols.buffered.messages import TurnUpdate
+from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.standins.shares_ops import OPS, examples, gain
 from support.few import few
 from support.schedules import Faults, Schedule

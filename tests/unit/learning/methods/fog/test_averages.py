@@ -18,8 +18,8 @@ from fog_common.runtime.machine import (
     Run,
     Started,
 )
-from fog_learning.core.registry import resolve_method
 from fog_learning.protocols.tree.messages import Call, Neighbours, PassOn
+from fog_learning.validation.job_reader import resolve_method
 from fog_sim.standins.shares_ops import OPS, flat, shares
 from support.few import few
 from support.fog_runs import job, run, weights_of

@@ -17,10 +17,10 @@ from fog_lab.campaigns.carried import CarryBook
 from fog_lab.campaigns.vectors import BUFFER, TOLERANCE, VectorBook
 from fog_learning.compression.codecs.coding import decode, encode
 from fog_learning.core.arrays import Array, Arrays
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.tree.messages import Call, Contribution, LeanCall, ModelWay
+from fog_learning.validation.job_reader import resolve_method
 from fog_sim.standins.shares_ops import examples
 from support import coded_schedules
 from support.coded_schedules import CodedSchedule, arrays_of, value_of

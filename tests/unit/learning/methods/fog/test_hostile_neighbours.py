@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Blob, Command, Delivered, Event, Joined, Run, Send, Started
-from fog_learning.core.registry import resolve_method
 from fog_learning.protocols.tree.member import BROUGHT
 from fog_learning.protocols.tree.messages import Call, Contribution, Passed, PassOn, Unserved
+from fog_learning.validation.job_reader import resolve_method
 from fog_sim.standins.shares_ops import OPS, flat, shares
 from support.fog_runs import Watch, job, weights_of
 from support.schedules import Faults, Schedule, Seat

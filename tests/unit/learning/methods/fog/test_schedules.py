@@ -21,9 +21,9 @@ from fog_common.runtime.machine import (
     Send,
     Started,
 )
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.sections import JobFile, Layer, Stragglers, Topology
 from fog_learning.protocols.tree.messages import Call, Contribution, Lacking, Ready
+from fog_learning.validation.job_reader import resolve_method
 from fog_sim.standins.shares_ops import OPS, examples, gain
 from support.few import few
 from support.fog_runs import Watch, job, run, weights_of

@@ -20,12 +20,12 @@ from fog_coordinator.planning.cost import buffer_period, sampled_period
 from fog_lab.campaigns.buffered import VALUES, BufferBook, CodedBufferBook, miscounted
 from fog_learning.compression.error_feedback import Residual
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.job_checks.unused_keys import warnings_in
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import plan_of
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.protocols.buffered.costs import traffic
 from fog_learning.protocols.buffered.ops import advance, difference
+from fog_learning.validation.job_reader import job_from
+from fog_learning.validation.unused_keys import warnings_in
 from fog_sim.replay import replay
 from support.backends import backend_for, first_of
 from support.few import few

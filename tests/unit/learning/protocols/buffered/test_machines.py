@@ -38,8 +38,6 @@ from fog_learning.compression.channel import CompressedClientChannel
 from fog_learning.compression.error_feedback import Residual
 from fog_learning.compression.follower import Follower
 from fog_learning.compression.messages import Delivery, Receipt
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.participation import lot
 from fog_learning.protocols.buffered.evaluation import MOST_OPEN, TrainerEvaluations
@@ -58,6 +56,7 @@ from fog_learning.protocols.buffered.server import PATIENCE_S, BufferServer
 from fog_learning.protocols.buffered.trainer import BufferTrainer
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.star.trainer import TrainerOps
+from fog_learning.validation.job_reader import job_from, resolve_method
 
 ROOT = Peer("server", "server", -1, "cloud", "cloud", "cloud", 1, 1)
 PEERS = tuple(Peer(f"trainer-{slot}", "trainer", slot, f"n{slot}", "home", "edge", 1, 1, examples=10) for slot in range(4))

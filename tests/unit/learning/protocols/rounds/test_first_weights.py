@@ -8,9 +8,9 @@ import pytest
 from msgspec import UNSET
 
 from fog_common.runtime.machine import Blob, Command, Delivered, Failed, Finish, Joined, Left, Machine, Peer, Ran, Run, Save, Send, Started, Woke
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import plan_of
 from fog_learning.protocols.rounds.first_weights import INIT, PATIENCE_S, AskFirstWeights, FirstWeights
+from fog_learning.validation.job_reader import job_from
 
 PROTOCOLS: dict[str, dict[str, Any]] = {
     "star": {},

@@ -12,12 +12,12 @@ from sklearn.metrics import accuracy_score, f1_score, recall_score
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Handle, Measure, Numbers, RoundRecord
 from fog_learning.core.evaluation_sums import believed, federated_numbers, rated_numbers
-from fog_learning.core.job_checks.metrics import missing_metrics
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.method import ledger_of
 from fog_learning.core.metric_formula import compute, names_in
 from fog_learning.core.registry import METHODS
+from fog_learning.features.metrics import missing_metrics
 from fog_learning.training.metrics import Count, as_numbers, class_counts
+from fog_learning.validation.job_reader import job_from
 
 
 def learner_job(metrics, /, **evaluation):

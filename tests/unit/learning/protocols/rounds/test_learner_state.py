@@ -8,11 +8,11 @@ import pytest
 
 from fog_common.runtime.machine import Delivered, Handle, Peer, Ran, Ref, Run, Save, Send
 from fog_common.runtime.ref_traversal import refs_in
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.registry import plan_of
 from fog_learning.protocols.buffered.messages import Base, TurnCall
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.star.messages import RoundCall
+from fog_learning.validation.job_reader import job_from
 
 WEIGHTS = Handle("weights")
 

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from fog_learning.core.job_reader import job_from
+from fog_learning.validation.job_reader import job_from
 from support.inline import Inline
 
 LIMIT_BYTES = 16 * 1024

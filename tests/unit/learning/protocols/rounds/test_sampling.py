@@ -11,13 +11,13 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError, OpError
 from fog_common.runtime.machine import Cast, Command, Delivered, Event, Handle, Joined, Left, Measure, Peer, Ran, Run, Send, Started, Woke
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import METHODS, resolve_method
+from fog_learning.core.registry import METHODS
 from fog_learning.job.participation import Participation
 from fog_learning.job.sections import JobFile, Stragglers
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.star.messages import RoundCall
 from fog_learning.protocols.tree.messages import Call
+from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.standins.shares_ops import OPS
 from support import fedavg_steps, fog_runs
 from support.fedavg_steps import SERVER, kinds, peer, update

@@ -11,9 +11,9 @@ from fog_common.wire.data.inputs import ExampleSet
 from fog_lab.campaigns.private import PrivacyBook
 from fog_lab.testbed.secure_sum import HEAD, SecureSum
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.job_reader import job_from
 from fog_learning.protocols.secure.channel import Abandoned, Opened, SecureServerChannel
 from fog_learning.protocols.secure.messages import KeyRequest, MaskedUpdate, MaskRequest, Metrics, ShareRequest, UnmaskRequest
+from fog_learning.validation.job_reader import job_from
 
 JOB = job_from({"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "privacy": {"secure_aggregation": True}})
 EVALUATION = {"examples": 4.0, "accuracy": 0.5}

@@ -14,7 +14,6 @@ from fog_lab.campaigns.private import PrivacyBook
 from fog_lab.testbed.secure_sum import HEAD, SecureSum
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.evaluation_sums import pooled, regression_part
-from fog_learning.core.job_reader import job_from
 from fog_learning.protocols.secure.channel import CUT, RETRY_S, Abandoned, Broken
 from fog_learning.protocols.secure.messages import (
     Declined,
@@ -28,6 +27,7 @@ from fog_learning.protocols.secure.messages import (
     UnmaskRequest,
 )
 from fog_learning.protocols.secure.ops import member, shamir
+from fog_learning.validation.job_reader import job_from
 from fog_sim.keys import SimKeys
 
 

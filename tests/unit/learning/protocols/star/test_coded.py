@@ -16,12 +16,11 @@ from fog_common.runtime.replicas.deltas import copy_of
 from fog_common.wire.control.slots import Slots
 from fog_learning.compression.codecs.coding import encode
 from fog_learning.core.arrays import Array, Arrays
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.star.messages import CodedUpdate
 from fog_learning.protocols.star.server import Server
+from fog_learning.validation.job_reader import job_from, resolve_method
 from support.backends import backend_for, equal
 from support.coded_schedules import BACKEND, FORM, REAL, CodedSchedule, Value, arrays_of, job, trained, value_of
 from support.fedavg_steps import ADA, BOB, opened

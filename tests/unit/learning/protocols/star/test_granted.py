@@ -9,12 +9,12 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Delivered, Finish, Handle, Joined, Left, Ran, Run, Send, Started, Woke
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.registry import resolve_method
 from fog_learning.job.participation import Participation
 from fog_learning.job.sections import Stragglers
 from fog_learning.protocols.rounds.granting import GrantAnswer, asked_slots
 from fog_learning.protocols.star.messages import NoUpdate
 from fog_learning.protocols.star.server import Server
+from fog_learning.validation.job_reader import resolve_method
 from support.fedavg_steps import ADA, BOB, CYD, SERVER, job, kinds, update
 
 

@@ -10,10 +10,10 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Delivered, Failed, Finish, Handle, Joined, Measure, Ran, Run
 from fog_common.wire.control.slots import Slots
 from fog_learning.core.evaluation_sums import pooled
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile, Stragglers
 from fog_learning.protocols.star.messages import Update
 from fog_learning.protocols.star.server import Server
+from fog_learning.validation.job_reader import job_from
 from support.fedavg_steps import ADA, BOB, CYD, kinds, opened, update
 
 NAN = "'w' holds NaN or infinity"

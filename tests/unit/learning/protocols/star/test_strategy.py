@@ -6,7 +6,7 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Delivered, Failed, Handle, Ran
-from fog_learning.core.job_reader import job_from
+from fog_learning.validation.job_reader import job_from
 from support.fedavg_steps import ADA, BOB, CYD, kinds, opened, update
 
 JOB = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "data": {"name": "digits"}}

@@ -12,13 +12,14 @@ from fog_common.runtime.checkpoints.spool import WINDOW
 from fog_common.runtime.machine import Blob, Delivered, Failed, Handle, Joined, Ran, Run, Save, Send, Started, WakeAt, Woke
 from fog_common.runtime.ref_traversal import refs_in
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.registry import METHODS, resolve_method
+from fog_learning.core.registry import METHODS
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import JobFile, Stragglers
 from fog_learning.protocols.offload.sharing.sharer import SampleSharer
 from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update
 from fog_learning.protocols.star.server import Server
 from fog_learning.protocols.star.trainer import Trainer, TrainerOps
+from fog_learning.validation.job_reader import resolve_method
 from support.fedavg_steps import ADA, BOB, BRANCH, CYD, SERVER, job, kinds, opened, update
 
 # -- the trainer, step by step ---------------------------------------------------------------

@@ -10,10 +10,10 @@ import pytest
 import torch
 
 from fog_common.errors import OpError
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.torch_weights import Weights
 from fog_learning.protocols.tree.graphs import Graph, full, metropolis, ring, second_eigenvalue, turns_needed
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from support.few import few
 from support.mixing import transfer
 

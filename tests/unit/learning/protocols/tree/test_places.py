@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Blob, Command, Peer, Run
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.registry import resolve_method
 from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.messages import Contribution, NoContribution
+from fog_learning.validation.job_reader import resolve_method
 from fog_sim.standins.shares_ops import OPS
 from support.fog_runs import Watch, job, weights_of
 from support.schedules import Faults, Schedule

@@ -30,9 +30,8 @@ from fog_common.runtime.machine import (
     WakeAt,
     Woke,
 )
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import resolve_method
 from fog_learning.research.marl.messages import CannotGoOn, Draw, Moves, Muster, Mustered, QSlopes, QValues, RoundKept, Sight, Uncalled
+from fog_learning.validation.job_reader import job_from, resolve_method
 from support.few import draws
 
 STEPS, UPDATES, ROUNDS, TRANSITIONS = 2, 2, 3, 10

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import plan_of, resolve_method
+from fog_learning.core.registry import plan_of
 from fog_learning.models import resolve_model
 from fog_learning.research.vertical.costs import demands, sizes, traffic
 from fog_learning.research.vertical.settings import JointSettings
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from, resolve_method
 from support import uncut
 from support.inline import Inline
 from support.one_network import job_for

@@ -11,10 +11,10 @@ import torch
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, OpError
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.sections import Data, Evaluation, JobFile, job_spec
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from support import uncut
 from support.inline import Inline
 from support.one_network import job_for

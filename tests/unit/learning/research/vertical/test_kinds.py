@@ -10,11 +10,11 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from fog_common.errors import ConfigError
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.sections import JobFile
 from fog_learning.models.joint import network
 from fog_learning.research.vertical.ops.training import joint_of
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from support import kinds
 from support.few import few
 from support.inline import Inline

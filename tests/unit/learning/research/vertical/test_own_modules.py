@@ -21,13 +21,13 @@ from fog_common.errors import Refused
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD, ModelCard, SourceInputs
 from fog_common.wire.data.inputs import Inputs
-from fog_learning.core.job_checks.startable import check_startable
-from fog_learning.core.registry import resolve_method
 from fog_learning.core.torch_weights import NAMES, encode
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec, resolve_model
 from fog_learning.models.build import build
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import resolve_method
+from fog_learning.validation.startable import check_startable
 from support import uncut
 from support.inline import Inline
 from support.one_network import job_for

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.control.preflight_findings import ClassSet
-from fog_learning.core.job_reader import job_from
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from support.stand_ins import StandIn, World
 
 JOB: dict[str, Any] = {

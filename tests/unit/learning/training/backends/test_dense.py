@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 import torch
 
-from fog_learning.core.job_reader import job_from
 from fog_learning.data.random_streams import stream
 from fog_learning.training.backends import dense as dense_module
 from fog_learning.training.backends.dense import DenseNetwork
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 
 
 def backend_of(model: dict[str, Any], batch: int) -> TorchBackend:

@@ -13,10 +13,10 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.wire.control.messages import WorkerState
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.torch_weights import Weights, encode
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from support.stand_ins import StandIn, World
 
 JOB: dict[str, Any] = {"name": "tuned", "method": {"name": "fedavg"}, "model": {"name": "mlp", "hidden": [16]}, "data": {"name": "digits"}, "seed": 3}

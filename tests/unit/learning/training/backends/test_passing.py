@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult, open_backend
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.op import Engine, Op
+from fog_learning.validation.job_reader import job_from
 
 
 def echo(backend: Any, task: str, inputs: dict[str, Any], numbers: dict[str, Any]) -> OpResult:

@@ -11,12 +11,12 @@ import torch
 
 from fog_common.errors import OpError
 from fog_learning.core.backend import Backend
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.torch_weights import Weights, encode
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.base_weights import whole_file
 from fog_learning.training.backends.plain import PlainBackend
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 
 OWN = {"import": "support.odd_modules:BatchNormed"}
 ALLOWED = ("support.odd_modules",)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from fog_learning.core.job_reader import load_job
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import load_job
 from support.paths import TESTS
 
 

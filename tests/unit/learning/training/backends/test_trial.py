@@ -9,10 +9,10 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-from fog_learning.core.job_reader import job_from
 from fog_learning.core.torch_weights import Weights, encode
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from support.backends import equal
 from support.few import few
 from support.inline import Inline

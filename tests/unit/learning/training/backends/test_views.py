@@ -11,12 +11,12 @@ from msgspec.structs import replace
 
 from fog_common.errors import OpError
 from fog_common.wire.data.inputs import Inputs
-from fog_learning.core.job_reader import job_from
 from fog_learning.data import DataError, Dataset, load_dataset
 from fog_learning.data.splits.views import seen
 from fog_learning.job.sections import Data, Evaluation, JobFile, job_spec
 from fog_learning.job.views import View
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from support.backends import JOB, backend_for, first_of
 
 DIGITS = load_dataset("digits", {}, {})

@@ -14,8 +14,6 @@ from fog_common.runtime.delivery.consent_gate import MayMove
 from fog_common.runtime.machine import Blob, Delivered, Joined, Started
 from fog_common.wire.control.slots import Slots
 from fog_common.wire.data.consent import Circle, RowTerms, Sharer
-from fog_learning.core.job_reader import job_from
-from fog_learning.core.registry import resolve_method
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.sections import Data, Evaluation, JobFile, Partition, Privacy, SharedData, Train
 from fog_learning.protocols.offload.sharing.keeper import PATIENCE_S, RowKeeper
@@ -23,6 +21,7 @@ from fog_learning.protocols.offload.sharing.messages import GivenRows, SharedSet
 from fog_learning.protocols.offload.sharing.ops import check_samples, sample_rows, share_rows
 from fog_learning.protocols.offload.sharing.sharer import SampleSharer
 from fog_learning.training.packed_rows import SharedRows
+from fog_learning.validation.job_reader import job_from, resolve_method
 from support.backends import JOB, backend_for
 from support.inline import Inline
 

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from fog_common.errors import OpError
 from fog_common.runtime.checkpoints.task_log import MemoryLog
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.job_reader import job_from
 from fog_learning.research.marl.ops.replay import Replay, drawn, recall, remember, transitions_of
+from fog_learning.validation.job_reader import job_from
 from support.few import draws
 
 CAPACITY = 12

@@ -5,9 +5,9 @@ from __future__ import annotations
 from fog_common.config import suggest
 from fog_common.errors import ConfigError
 from fog_learning.core.class_counts import TRAIN
-from fog_learning.core.job_checks.privacy import refuse_conflicts
 from fog_learning.core.method import HELD_OUT_LOSS, LOSS, Headline, Method, evaluated_by
 from fog_learning.core.source_contributions import MOST
+from fog_learning.features.differential_privacy import refuse_conflicts
 from fog_learning.job.sections import JobFile
 
 

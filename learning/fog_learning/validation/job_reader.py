@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, get_args
 
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
@@ -20,23 +20,27 @@ from msgspec.structs import replace
 from fog_common import config
 from fog_common.errors import ConfigError
 from fog_learning.core.features import FEATURES
-from fog_learning.core.job_checks.all_problems import all_problems
-from fog_learning.core.job_checks.learner import check_learner, check_strategy, with_projects
-from fog_learning.core.job_checks.metrics import check_metrics
-from fog_learning.core.job_checks.pretrained import check_pretrained, with_source_folder
-from fog_learning.core.job_checks.privacy import check_privacy
-from fog_learning.core.job_checks.retrain import check_retrain
-from fog_learning.core.job_checks.startable import check_startable
-from fog_learning.core.method import Method
-from fog_learning.core.registry import METHODS, method_of, plan_of, resolve_method
+from fog_learning.core.method import Method, Section
+from fog_learning.core.registry import METHODS, method_of, plan_of
 from fog_learning.data.known import known_shape
-from fog_learning.job.checks import check, refuse_idle, with_images, with_windows
+from fog_learning.features.anomalies import check_anomalies
+from fog_learning.features.contributions import check_adaptive
+from fog_learning.features.differential_privacy import check_privacy
+from fog_learning.features.learner import check_learner, check_strategy, with_projects
+from fog_learning.features.metrics import check_metrics
+from fog_learning.features.pretrained import check_pretrained, with_source_folder
+from fog_learning.features.retraining import check_retrain
+from fog_learning.features.train_options import check_train_options
+from fog_learning.job.checks import check, with_images, with_windows
+from fog_learning.job.ineffective_keys import refuse_idle
 from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import GivenScale, JobFile, Nodes, Partition, Select
 from fog_learning.job.views import unequal
 from fog_learning.models import check_model, resolve_model
 from fog_learning.models.groups import check_groups, check_section
+from fog_learning.validation.all_problems import all_problems
+from fog_learning.validation.startable import check_startable
 
 
 def load_job(path: str | Path, fit: bool = False) -> JobFile:
@@ -254,3 +258,78 @@ def _check_sources(job: JobFile, method: Method) -> None:
         )
     if any(view.data for view in views.values()) and isinstance(data.scale, GivenScale):
         raise ConfigError("data.scale: fixed numbers fit only one data set, but the sources see several; use shared, per_node or none")
+
+
+def resolve_method(job: JobFile) -> tuple[Method, Struct]:
+    """The job's method and its checked plan. ConfigError names the key, the found value and the allowed ones."""
+    method, plan = plan_of(job)
+    _check_model_source(job, method)
+    check_anomalies(job, method, plan)
+    _refuse_unread(job, method)
+    _check_exits(job, method, plan)
+    if job.own_models is not None and method.own(plan) == "none":
+        raise ConfigError(f"own_models: the nodes of this job have no personalised models (method {method.name}); remove the section")
+    check_train_options(job, method.ops)
+    check_adaptive(job, method)
+    method.check(job, plan)
+    _check_grants(job, method)
+    return method, plan
+
+
+def rounds_of(job: JobFile) -> int:
+    """Number of rounds of the job. ConfigError as of resolve_method."""
+    method, plan = resolve_method(job)
+    return 0 if method.serves else method.rounds(job, plan)
+
+
+def _check_model_source(job: JobFile, method: Method) -> None:
+    if (method.serves or method.registered) == ("registry" in job.model):
+        return
+    if "registry" in job.model:
+        raise ConfigError(f"model.registry: method {method.name} trains a new model; set `model: {{name: …}}`, see `fogctl models`")
+    raise ConfigError(f"model: method {method.name} takes a trained model; set `model: {{registry: NAME}}`, see `fogctl model list`")
+
+
+def _check_exits(job: JobFile, method: Method, plan: Struct) -> None:
+    if not job.model.get("exits"):
+        return
+    if not method.side_heads:
+        raise ConfigError(f"model.exits: method {method.name} trains no side heads; remove the key, or choose one that does not cut the model")
+    if method.shared(plan):
+        raise ConfigError(
+            "model.exits: each node keeps some blocks to itself in this job, so no model could be served; share all blocks, or remove the key"
+        )
+    if job.regression:
+        raise ConfigError("model.exits: early exit needs class probabilities, but `loss: mse` is for regression; remove the key")
+
+
+def _check_grants(job: JobFile, method: Method) -> None:
+    if job.participation is None or not job.participation.grants:
+        return
+    if not method.asks_link:
+        raise ConfigError(f"participation.grants: method {method.name} does not ask its link; remove the key")
+    if job.compression is not None and job.compression.up_scheme is None:
+        raise ConfigError(
+            "compression.up: a link that grants each round must know an update's size in advance, which auto does not allow; name a codec"
+        )
+
+
+def _refuse_unread(job: JobFile, method: Method) -> None:
+    """ConfigError if a section that the method does not read differs from its default, because it would have no effect."""
+    for section in (*get_args(Section), *(() if method.reads_data else OF_DATA), *(("seed",) if method.serves else ())):
+        if section not in method.sections and getattr(job, section) != getattr(_PLAIN, section):
+            raise ConfigError(f"{section}: method {method.name} does not read this section; remove it")
+    if job.models is not None and not method.models_differ:
+        raise ConfigError(f"models: method {method.name} needs the same model on all nodes; remove the section")
+    if method.serves and job.nodes.device == "cuda":
+        raise ConfigError(f"nodes.device: method {method.name} computes on the CPU; remove the key")
+    if job.evaluation.by != "root" and not any(role.rates for role in method.roles):
+        raise ConfigError(f"evaluation.by: method {method.name} evaluates only at its root; remove the key")
+    for key in ("arrive", "shared", "public"):
+        if getattr(job.data, key) and key not in method.rows:
+            raise ConfigError(f"data.{key}: method {method.name} does not read this key; remove it")
+
+
+_PLAIN: Final = JobFile(name="plain", method={}, model={})
+OF_DATA: Final = ("loss", "privacy")
+"""Keys of the job file that hold for all methods with a data set."""

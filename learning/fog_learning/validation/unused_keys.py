@@ -8,11 +8,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.config import Document
-from fog_learning.core.job_checks.adaptive import keeps_first_tree
-from fog_learning.core.job_checks.privacy import few_nodes_warning
 from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of, plan_of
 from fog_learning.core.round_settings import OptimizerSettings
+from fog_learning.features.contributions import keeps_first_tree
+from fog_learning.features.differential_privacy import few_nodes_warning
 from fog_learning.job.checks import unread_keys
 from fog_learning.job.ineffective_keys import Idle, idle_warnings
 from fog_learning.job.sections import JobFile, Topology, Where, job_spec

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_learning.core.registry import METHODS, method_of, plan_of
-from fog_learning.job.checks import refuse_idle
+from fog_learning.job.ineffective_keys import refuse_idle
 from fog_learning.job.sections import JobFile, Train
 
 

@@ -10,8 +10,7 @@ from msgspec import UNSET
 from fog_common.errors import ConfigError
 from fog_learning.core.op import Op, no_step
 from fog_learning.data.known import known_shape
-from fog_learning.job.checks import refuse_idle
-from fog_learning.job.ineffective_keys import Idle
+from fog_learning.job.ineffective_keys import Idle, refuse_idle
 from fog_learning.job.sections import JobFile
 
 OPTIONS: Final = ("schedule", "local_epochs", "clip_norm", "class_weights", "label_smoothing", "precision")

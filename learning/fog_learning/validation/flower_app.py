@@ -10,9 +10,9 @@ from msgspec import UNSET, Struct
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.inputs import FlowerStrategy
-from fog_learning.core.job_reader import job_from
 from fog_learning.job.flower import CLOSEST_RULE, call_text, checked_arguments, job_keys, job_lines, own_choice
 from fog_learning.job.sections import JobFile, job_spec
+from fog_learning.validation.job_reader import job_from
 
 
 class PrivatePart(Struct, frozen=True):
