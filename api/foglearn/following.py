@@ -125,12 +125,12 @@ def brief(client: Asks, job: str) -> JobStatus:
     return client.ask(ReadJob(job, after=1 << 30))
 
 
-def until_ended(client: Asks, job: str, pause: Callable[[float], None] = time.sleep) -> JobStatus:
+def until_ended(client: Asks, job: str) -> JobStatus:
     """The last status, without its history, of a job that was told to end; or its present one, if it was paused and waits long for its nodes."""
     while (status := brief(client, job)).state not in ENDED:
         if status.state == QUEUED or (status.state == PREPARING and any(wait.since_s > PATIENCE_S for wait in status.waits)):
             break
-        pause(POLL_S)
+        time.sleep(POLL_S)
     return status
 
 

@@ -95,7 +95,7 @@ def svg(entries: Sequence[TreeEntry], title: str) -> str:
     for entry in entries:  # parents come first
         depth[entry.id] = depth[entry.parent] + 1 if entry.parent in depth else 0
     leaves = 0.0
-    for entry in _leaves_first(entries, below):
+    for entry in _leaves_first(below):
         children = below.get(entry.id, [])
         if children:
             row[entry.id] = sum(row[child.id] for child in (children[0], children[-1])) / 2
@@ -149,7 +149,7 @@ def _short(text: str, most: int = 32) -> str:
     return text if len(text) <= most else text[: most - 1] + "…"
 
 
-def _leaves_first(entries: Sequence[TreeEntry], below: dict[str | None, list[TreeEntry]]) -> list[TreeEntry]:
+def _leaves_first(below: dict[str | None, list[TreeEntry]]) -> list[TreeEntry]:
     """Entries with children before their parents, leaves from top to bottom."""
     ordered: list[TreeEntry] = []
     open_ = [(root, False) for root in below.get(None, [])[::-1]]

@@ -69,9 +69,9 @@ class SharedAnswers:
 
 
 class WebApp:
-    def __init__(self, gateway: Gateway, about: About, access: Access, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, gateway: Gateway, about: About, access: Access) -> None:
         self._gateway, self._about, self._access = gateway, about, access
-        self._shared = SharedAnswers(clock)
+        self._shared = SharedAnswers(time.monotonic)
         self._assets = {f"/{path.relative_to(STATIC)}": path for path in STATIC.rglob("*") if path.suffix in MEDIA_TYPES}
         self._assets["/"] = STATIC / "index.html"
 
