@@ -18,6 +18,7 @@ from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, PAUSED, WAITING
 from fog_common.wire.control.messages import Announce, Goodbye, Heartbeat, HeartbeatDelta, Identify, Placement, Presence, Reply
 from fog_common.wire.tensors import Buffer
 from fog_coordinator.files.holdings import Holdings
+from fog_coordinator.fleet.enrolment import Enrolments
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.jobs import admission, pausing, revoking
 from fog_coordinator.jobs.reconcile import Settling
@@ -29,14 +30,13 @@ from fog_coordinator.registry.results import ResultFiles
 from fog_coordinator.restart.adoption import Adoption
 from fog_coordinator.restart.quarantine import readable
 from fog_coordinator.security.audit import Audit
-from fog_coordinator.security.enrolment import Enrolments
 from fog_coordinator.security.operators import Operators
 from fog_coordinator.security.refused_senders import Senders
 from fog_coordinator.security.signed_requests import Callers
 from fog_coordinator.security.user_directories import UserListing
 from fog_coordinator.serving.ingress import Ingress
 from fog_coordinator.state.credentials import Credentials
-from fog_coordinator.state.debug_trace import Story, workers_of
+from fog_coordinator.state.debug_trace import Story, worker_lines
 from fog_coordinator.state.disk_status import Storage
 from fog_coordinator.state.effects import Answer, Effect, Row, ShareResult, Tables, Tell
 from fog_coordinator.state.invariants import violations
@@ -101,7 +101,19 @@ class Core:
         for name, record in self.registry.records.items():
             self.broker_users.admit(name, "device" if record.device else "node")
         self.job_keys = self._fleet_state.desk.keys
-        self.registrar = Registrar(self._fleet_state, self.files, self.audit, self.operators, len(self.book) == len((tables or {}).get("jobs", [])))
+        all_jobs_read = len(self.book) == len((tables or {}).get("jobs", []))
+        keep = rules.keep if all_jobs_read else None  # a job that cannot be read may use any version
+        self.registrar = Registrar(
+            self.models,
+            self.book,
+            self.registry,
+            self.files,
+            self.audit,
+            self.operators,
+            self._fleet_state.out,
+            keep=keep,
+            on_export=self._fleet_state.export_changed,
+        )
         self.files.claims.append(lambda: project_digests(self.book, self.models))
         self.loops = LoopTable(read, self._fleet_state.out)
         self.files.claims.append(self.loops.digests)
@@ -193,7 +205,7 @@ class Core:
     def on_heartbeat(self, now: float, beat: Heartbeat) -> None:
         self.begin(now)
         known = self.registry.get(beat.node)
-        before, reports = workers_of(known), known.workers if known else {}
+        before, reports = worker_lines(known), known.workers if known else {}
         node = self._intake.heartbeat(now, beat)
         if node is None:
             if not self.registry.known(beat):
@@ -202,7 +214,7 @@ class Core:
         if (keys := self.credentials.keys) is not None:
             for name, worker in node.workers.items():
                 self.callers.error_details.receive(keys, node.node, reports.get(name), worker)
-        if (workers := workers_of(node)) != before:
+        if (workers := worker_lines(node)) != before:
             self._story.add(now, "heartbeat", node.node, text=", ".join(workers) or "no worker")
         self.adoption.ask(now, node)
         self.enrolments.renew(now, node)

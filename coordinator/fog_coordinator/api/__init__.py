@@ -1,1 +1,1 @@
-"""The answers to operators' requests, both reads and writes, and to Prometheus. Read `verbs.py` first."""
+"""The answers to operators' requests, both reads and writes, and the metrics for Prometheus. Read `job_commands.py` and `job_status.py` first."""

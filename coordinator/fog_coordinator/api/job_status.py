@@ -28,18 +28,18 @@ from fog_coordinator.api.secure_aggregation import secure_aggregation_problems
 from fog_coordinator.api.serving_status import abridged, serving_line, serving_shown
 from fog_coordinator.api.slots import data_slots, evaluated_peer, node_ratings, own_models, peer_models, slot_pairs
 from fog_coordinator.api.sources import sources
-from fog_coordinator.api.usage import RoundSums, by_round, energy
+from fog_coordinator.api.usage import RoundSums, by_round
 from fog_coordinator.api.waits import Said, root_state, waits
 from fog_coordinator.core import Core
 from fog_coordinator.jobs import budgets
 from fog_coordinator.placement.consent import rows_stay
-from fog_coordinator.placement.eligible import worker_of
 from fog_coordinator.placement.tree import heads_with_data
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.history import ClosedRound
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_warnings import warning_lines
 from fog_coordinator.state.jobs.privacy_spent import job_privacy
+from fog_coordinator.state.jobs.worker_reports import worker_of
 from fog_coordinator.state.node_lists import mistakes
 from fog_coordinator.telemetry.idle_nodes import idle_lines
 from fog_learning.core.class_counts import class_totals, confusion, consistent, counts_of, in_one_form
@@ -144,7 +144,7 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         link_bytes=link_bytes(core, job),
         transfers=transfers(core, job),
         warnings=warning_lines(job),
-        energy_j=energy(job),
+        energy_j=job.energy(),
         slots_move=any(seat.roams for seat in job.seats),
         step_bytes=_step_bytes(core, job),
         plan=plans.report(job, entry.history, sums),

@@ -10,7 +10,6 @@ from fog_common.privacy.error_bar import metric_names
 from fog_common.wire.api.fleet import PlaneBytes, Top, TopJob, TopNode
 from fog_coordinator.api import job_status
 from fog_coordinator.api.sources import extremes
-from fog_coordinator.api.usage import energy
 from fog_coordinator.core import Core
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
@@ -59,7 +58,7 @@ def _job(core: Core, now: float, job: Job) -> TopJob:
         **msgspec.structs.asdict(summary),
         recent={name: tuple(numbers.get(name) for numbers in rounds) for name in names},
         bytes=PlaneBytes(up=sent.up, down=sent.down, d2d=sent.d2d, cast=sent.cast),
-        energy_j=energy(job),
+        energy_j=job.energy(),
         budgets=tuple(use.body() for use in job_status.uses(core, job, now)),
         sources=extremes(core.book[job.id]),
     )

@@ -13,7 +13,7 @@ from fog_common.wire.api.plans import DryRun, Measured, PlannedTask, PlanPart, P
 from fog_common.wire.api.states import FINISHED
 from fog_common.wire.facts import NodeLink
 from fog_coordinator.api.row_movement import row_places
-from fog_coordinator.api.usage import RoundSums, energy
+from fog_coordinator.api.usage import RoundSums
 from fog_coordinator.core import Core
 from fog_coordinator.jobs import admission
 from fog_coordinator.jobs.version_pinning import pin
@@ -201,7 +201,7 @@ def measure(job: Job, history: History, sums: Mapping[int, RoundSums] = {}) -> M
         start, end, counted = sums[known[0]], sums[known[-1]], between(known[0], known[-1])
         sent = (end.bytes - start.bytes) / counted
         if start.joules is not None and end.joules is not None and last.record.closed_at:
-            joules = (end.joules - start.joules) / counted + (energy(job).idle or 0.0) / last.record.closed_at * seconds
+            joules = (end.joules - start.joules) / counted + (job.energy().idle or 0.0) / last.record.closed_at * seconds
     return Measured(step_s=seconds, steps=float(steps), step_bytes=sent, step_joules=joules)
 
 

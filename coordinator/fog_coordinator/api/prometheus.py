@@ -52,10 +52,10 @@ from fog_coordinator.state.jobs.history import History
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import Entry
 from fog_coordinator.state.jobs.privacy_spent import job_privacy
+from fog_coordinator.state.jobs.serving_reports import serving_state
+from fog_coordinator.state.jobs.worker_reports import READY
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
-from fog_coordinator.state.serving.reports import serving_state
-from fog_coordinator.state.timeouts import READY
 from fog_learning.compression.auto.ladder import ROUNDS
 from fog_learning.core.method import ACCURACY
 from fog_learning.core.op_table import Op

@@ -17,13 +17,13 @@ from fog_common.wire.serving.split import SegmentChain
 from fog_common.wire.text import listed, printable
 from fog_common.wire.types import LARGEST
 from fog_coordinator.core import Core
-from fog_coordinator.placement.eligible import Refusal, absent, worker_of
+from fog_coordinator.placement.eligible import Refusal, absent
 from fog_coordinator.serving.members import applicants
 from fog_coordinator.serving.rollout_text import chain_text, rollout_line
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.serving_reports import serving_state
+from fog_coordinator.state.jobs.worker_reports import READY, REFUSED, worker_of
 from fog_coordinator.state.nodes.node import Node
-from fog_coordinator.state.serving.reports import serving_state
-from fog_coordinator.state.timeouts import READY, REFUSED
 
 MOST_LISTED: Final = 20
 """Nodes of one job in a list of jobs."""

@@ -1,4 +1,4 @@
-"""Energy of a job by use, and the bytes and joules of each closed round. Pure; changes nothing."""
+"""The bytes and joules of a job by node and by closed round. Pure; changes nothing."""
 
 from __future__ import annotations
 
@@ -6,13 +6,11 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
-from math import fsum
 
 from msgspec import Struct
 
-from fog_common.telemetry.metrics import PREPARE, SOURCES, TRAINING
 from fog_common.wire.api.fleet import NodeUsage
-from fog_common.wire.api.jobs import Completeness, Energy
+from fog_common.wire.api.jobs import Completeness
 from fog_common.wire.api.states import ENDED
 from fog_common.wire.types import LARGEST
 from fog_coordinator.core import Core
@@ -28,20 +26,6 @@ class RoundSums(Struct, frozen=True, gc=False):
     round_bytes: int
     round_joules: float | None
     counted: Completeness
-
-
-def energy(job: Job) -> Energy:
-    """Joules of the job by use. The label is that of the least certain part."""
-    sources = [source for source in SOURCES if source in job.energy_j]
-    if not sources:
-        return Energy()
-    if job.whole_energy:
-        return Energy(value=sum(joules for _, joules in sorted(job.energy_j.items())), source=sources[-1])
-
-    def used(*uses: str) -> float:
-        return fsum(joules for key, joules in job.energy_by.items() if key.rpartition("/")[2] in uses)
-
-    return Energy(value=used(*TRAINING), source=sources[-1], preparing=used(PREPARE), idle=used("idle"), tail=used("tail"))
 
 
 def by_node(core: Core, job: Job) -> dict[str, NodeUsage]:
@@ -66,7 +50,7 @@ def by_round(core: Core, job: Job) -> dict[int, RoundSums]:
     numbers = sorted(entry.history.rounds)
     if not numbers:
         return {}
-    spans, all_bytes, all_j = list(entry.usage), job.sent().payload, energy(job).value
+    spans, all_bytes, all_j = list(entry.usage), job.sent().payload, job.energy().value
     unmarked = UsageSpan(numbers[0], numbers[-1], max(0, all_bytes - sum(span.sent_bytes for span in spans)), 0.0 if entry.usage.joules else 1.0)
     ended = job.state in ENDED and job.id not in core.ending
     complete = numbers[-1] if ended else _reported(core, job, numbers)

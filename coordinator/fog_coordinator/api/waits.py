@@ -13,14 +13,14 @@ from fog_common.wire.control.messages import TaskState
 from fog_common.wire.text import gist, listed
 from fog_coordinator.core import Core
 from fog_coordinator.moves.waits import Wait, waits_of
-from fog_coordinator.placement.eligible import UNHEARD, absent, barred, occupied, task_state, worker_of
+from fog_coordinator.placement.eligible import UNHEARD, absent, barred, occupied
 from fog_coordinator.preflight.consistency import misfit
 from fog_coordinator.preflight.readiness import Lack, preflight
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.worker_reports import READY, task_state, worker_of
 from fog_coordinator.state.node_lists import grouped
 from fog_coordinator.state.nodes.node import Node
-from fog_coordinator.state.timeouts import READY
 
 BRIEF_S: Final = 1.0
 """Length up to which a task's wait for another task is not told: in short rounds each heartbeat finds some, long over when they are read."""

@@ -29,9 +29,10 @@ from fog_coordinator.security.table_mac import Seal
 from fog_coordinator.state.effects import Tell
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import Entry, JobTable
+from fog_coordinator.state.jobs.worker_reports import READY
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
-from fog_coordinator.state.timeouts import READY, Rules
+from fog_coordinator.state.timeouts import Rules
 
 
 class PausedTables:

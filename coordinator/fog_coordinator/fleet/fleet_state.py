@@ -218,6 +218,13 @@ class FleetState:
         if self.admit_at is None:
             self.admit_at = now + self.rules.gathering_s(len(self.registry))
 
+    def export_changed(self, now: float) -> None:
+        """An export was made or has failed, and a serving job or a rollout may wait for it."""
+        self.admit_soon(now)
+        for entry in self.book.placed:
+            if entry.job.serves:
+                self.touch(now, entry.job)
+
     def end(self, now: float, job: Job, state: str, why: str = "") -> None:
         """End a job: its workers stop, its nodes are free. state: one of ENDED."""
         why = cut(why)

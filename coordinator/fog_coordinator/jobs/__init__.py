@@ -1,1 +1,1 @@
-"""A job from admission to its end. Read `fleet_state.py` first, then `admission.py`."""
+"""The life of a job: admission, start, late joins, pauses, budgets and the check of its result. Read `admission.py` first, then `reconcile.py`."""

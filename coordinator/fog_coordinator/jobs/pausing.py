@@ -15,8 +15,9 @@ from fog_coordinator.preflight.consistency import agree
 from fog_coordinator.preflight.readiness import lacking
 from fog_coordinator.preflight.vocabulary import note_layout
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.worker_reports import READY
 from fog_coordinator.state.nodes.node_table import Registry
-from fog_coordinator.state.timeouts import READY, Rules
+from fog_coordinator.state.timeouts import Rules
 
 PAUSE_VIEWS: Final = 1000
 """A pause raises the view by this much. A coordinator with an older journal, in which the job still runs, raises its own view for every node that

@@ -8,10 +8,11 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_coordinator.placement import choice
-from fog_coordinator.placement.eligible import eligible, task_of, worker_of
+from fog_coordinator.placement.eligible import eligible, task_of
 from fog_coordinator.planning import planner
 from fog_coordinator.preflight.learners import learner_blocks, note_memory
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.worker_reports import worker_of
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
 from fog_learning.core.method import Method

@@ -9,12 +9,13 @@ from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.jobs import late_join
 from fog_coordinator.jobs.budget_stop import spend
 from fog_coordinator.jobs.replan import relocate
-from fog_coordinator.placement.eligible import is_there, occupied, worker_of
+from fog_coordinator.placement.eligible import is_there, occupied
 from fog_coordinator.serving.members import review
 from fog_coordinator.serving.rollout_controller import Director
 from fog_coordinator.serving.split_controller import Cutter
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import Entry
+from fog_coordinator.state.jobs.worker_reports import worker_of
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
 from fog_learning.core.registry import own_terms

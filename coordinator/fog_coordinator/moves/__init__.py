@@ -1,1 +1,1 @@
-"""Moves of tasks between nodes, and the tables that tell nodes what to run. Read `moves.py` first."""
+"""Which tasks of a placed job are live, and where they go when their node fails or drains. Read `next_view.py` first, then `moves.py`."""

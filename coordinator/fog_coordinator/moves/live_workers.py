@@ -7,13 +7,13 @@ from typing import Final
 from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.control.messages import TaskState, WorkerState
 from fog_common.wire.text import printable
-from fog_coordinator.placement.eligible import task_state, worker_of
 from fog_coordinator.preflight.consistency import misfit
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.worker_reports import READY, task_state, worker_of
 from fog_coordinator.state.nodes.node import STOPPED, Node
 from fog_coordinator.state.nodes.outages import MAX_FRUITLESS
-from fog_coordinator.state.timeouts import READY, Rules
+from fog_coordinator.state.timeouts import Rules
 
 LONGEST_RETURN_S: Final = 120.0
 """Longest wait for a worker that starts slowly, and the wait for a node that went amid a slow transfer."""

@@ -16,14 +16,15 @@ from fog_common.wire.files.projects import STRATEGY_BARRED
 from fog_coordinator.moves.live_workers import finishes
 from fog_coordinator.moves.recovery import holders, inherited_at, newest, recovery
 from fog_coordinator.placement import tree
-from fog_coordinator.placement.eligible import barred, eligible, is_there, note_refusal, refusals, refused, task_of, worker_of
+from fog_coordinator.placement.eligible import barred, eligible, is_there, note_refusal, refusals, refused, task_of
 from fog_coordinator.placement.simple import best
 from fog_coordinator.preflight.consistency import misfit
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.worker_reports import READY, worker_of
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
-from fog_coordinator.state.timeouts import READY, Rules
+from fog_coordinator.state.timeouts import Rules
 
 # -- places --------------------------------------------------------------------------------
 

@@ -9,16 +9,17 @@ from fog_common.wire.facts import NodeLink
 from fog_common.wire.text import printable
 from fog_coordinator.moves.live_workers import goes_on, leaves_in, still_live, why_not_live
 from fog_coordinator.moves.moves import move
-from fog_coordinator.moves.recovery import holders, newest, newest_label
+from fog_coordinator.moves.recovery import NOTHING, holders, newest, newest_label
 from fog_coordinator.placement.consent import row_terms
 from fog_coordinator.placement.disk import holder_rank
-from fog_coordinator.placement.eligible import keeps_copies, worker_of
+from fog_coordinator.placement.eligible import keeps_copies
 from fog_coordinator.placement.simple import buddies
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.worker_reports import worker_of
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
-from fog_coordinator.state.timeouts import NOTHING, Rules
+from fog_coordinator.state.timeouts import Rules
 
 
 def settle(now: float, job: Job, registry: Registry, rules: Rules, busy: Mapping[str, str], seats: Sequence[Seat]) -> tuple[bool, list[str]]:

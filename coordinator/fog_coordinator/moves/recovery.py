@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec import Struct, convert
 
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
-from fog_coordinator.state.timeouts import NOTHING, Rules
+from fog_coordinator.state.timeouts import Rules
 from fog_learning.job.privacy import Privacy
+
+NOTHING: Final = -1
+"""Label of a task without a Save, or of one that went back to its beginning."""
 
 
 class Recovery(Struct, frozen=True):

@@ -12,10 +12,11 @@ from msgspec import Struct
 
 from fog_coordinator.moves.live_workers import finished_by, given_up_at
 from fog_coordinator.moves.recovery import gone_since, inherited_at, recovery
-from fog_coordinator.placement.eligible import absent, refusals, task_of, worker_of
+from fog_coordinator.placement.eligible import absent, refusals, task_of
 from fog_coordinator.preflight.readiness import lacking
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.worker_reports import worker_of
 from fog_coordinator.state.node_lists import merged
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry

@@ -1,7 +1,6 @@
 """May this node take this task? One answer for admission, newcomers, recovery, drain, relocation, tree heads, dry run and status. Pure.
 
-`refusals` names every reason against, each of a fixed kind with its numbers and one text for a person; () is a yes. Whether a node is
-there at all (`absent`) is decided here and nowhere else.
+`refusals` names every reason against, each of a fixed kind with its numbers and one text for a person; () is a yes.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from msgspec import Struct
 from fog_common.errors import ConfigError
 from fog_common.wire.api.access_control import Right
 from fog_common.wire.api.states import OFFLINE, ONLINE, PLACED
-from fog_common.wire.control.messages import Profile, TaskState, WorkerState
+from fog_common.wire.control.messages import Profile, WorkerState
 from fog_common.wire.versions import cannot_seal, cannot_serve_strings
 from fog_coordinator.placement.disk import free_disk_bytes, root_bytes
 from fog_coordinator.planning import planner
@@ -25,11 +24,12 @@ from fog_coordinator.planning.free_tasks import worker_bytes
 from fog_coordinator.preflight.consistency import misfit
 from fog_coordinator.state.jobs.assignments import Seat, kind_of
 from fog_coordinator.state.jobs.job import Job, Refuser
+from fog_coordinator.state.jobs.worker_reports import READY, REFUSED, worker_of
 from fog_coordinator.state.node_lists import cut
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
 from fog_coordinator.state.serving.served import ServedVersion
-from fog_coordinator.state.timeouts import READY, REFUSED, Rules
+from fog_coordinator.state.timeouts import Rules
 from fog_learning.core.costs.demands import LIGHT_BYTES, WORKER_BYTES
 from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of
@@ -255,18 +255,6 @@ def _too_little(need: int, free: int) -> Refusal | None:
 
 
 # -- what workers found --------------------------------------------------------------------
-
-
-def task_state(job: Job, seat: Seat, node: Node) -> TaskState | None:
-    """Last reported state of the live instance of a task."""
-    worker = worker_of(job, node)
-    if worker is None or worker.incarnation != seat.incarnation:
-        return None
-    return next((state for state in worker.tasks if state.task == seat.task and state.since == seat.since), None)
-
-
-def worker_of(job: Job, node: Node | None) -> WorkerState | None:
-    return node.workers.get(job.id) if node is not None else None
 
 
 def refused(node: Node, job: Job) -> Refusal | None:

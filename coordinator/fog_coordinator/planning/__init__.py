@@ -1,1 +1,4 @@
-"""TODO"""
+"""The cost model and the searches behind placement. They know nodes only by their figures, and nothing of the fleet's state.
+
+Read `planner.py` first, then `cost.py`.
+"""

@@ -18,8 +18,8 @@ from fog_common.wire.types import FEW
 from fog_coordinator.preflight.frozen_base import other_base
 from fog_coordinator.preflight.learners import agree_on_learner, misfit_learner, unequal_learners
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.worker_reports import READY
 from fog_coordinator.state.nodes.node_table import Registry
-from fog_coordinator.state.timeouts import READY
 from fog_learning.data.scaling import drowned, inputs_of
 from fog_learning.data.tables.columns import kinds_of
 from fog_learning.job.sections import Data

@@ -7,9 +7,9 @@ from msgspec import UNSET
 from fog_common.errors import ConfigError
 from fog_common.wire.data.inputs import FlowerStrategy
 from fog_common.wire.text import listed
-from fog_coordinator.placement.eligible import worker_of
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import Entry
+from fog_coordinator.state.jobs.worker_reports import worker_of
 from fog_coordinator.state.nodes.node_table import Registry
 from fog_learning.job.flower import call_text, checked_arguments, strategy_text
 from fog_learning.job.sections import job_spec

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.text import listed
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.worker_reports import READY
 from fog_coordinator.state.nodes.node_table import Registry
-from fog_coordinator.state.timeouts import READY
 
 SAME_BASE = "write the initial weights with `fogctl models init` and name that file in model.weights"
 

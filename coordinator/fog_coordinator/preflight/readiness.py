@@ -7,18 +7,19 @@ from typing import Literal
 
 from msgspec import Struct
 
-from fog_coordinator.placement.eligible import absent, worker_of
+from fog_common.wire.api.states import OFFLINE
 from fog_coordinator.preflight.consistency import misfit, unequal
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.worker_reports import READY, REFUSED, worker_of
 from fog_coordinator.state.node_lists import mistakes
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
-from fog_coordinator.state.timeouts import READY, REFUSED, Rules
+from fog_coordinator.state.timeouts import Rules
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.rounds.closing import needed
 
 Lack = Literal[
-    "absent",  # the node is not there: see eligible.absent
+    "absent",  # the node was never seen, is offline or drains
     "unheard",  # no heartbeat of the node came yet
     "start",  # the worker is not started yet
     "anew",  # the worker has an earlier cut and starts anew
@@ -60,8 +61,7 @@ def preflight(job: Job, registry: Registry) -> tuple[list[Pending], list[str]]:
     refusals: list[tuple[str, str]] = []
     for name in sorted(job.participants()):
         node = registry.get(name)
-        gone = absent(node)
-        if node is None or (gone is not None and gone.kind != "unheard"):
+        if node is None or node.state == OFFLINE or node.leaving:
             pending.append(Pending(name, "absent", node.since if node is not None and not node.online else job.since))
             continue
         lack = lacking(job, node)

@@ -1,1 +1,1 @@
-"""The model registry. Read `registry.py` first."""
+"""The model registry: versions, tags, exports, model cards and lineage. Read `registry.py` first."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from msgspec import UNSET, UnsetType
@@ -15,16 +15,17 @@ from fog_common.wire.api.requests import PushModel, RemoveModel
 from fog_common.wire.serving.deployment import Export, StoredFile
 from fog_common.wire.text import printable
 from fog_coordinator.files.holdings import Holdings
-from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.registry.check_queue import CheckOutcome
 from fog_coordinator.registry.lineage import inherited_account
 from fog_coordinator.registry.model_card import card
-from fog_coordinator.registry.registry import check_of, needs_torch
+from fog_coordinator.registry.registry import ModelRegistry, check_of, needs_torch
 from fog_coordinator.registry.results import ResultFiles
 from fog_coordinator.registry.uses import model_uses
 from fog_coordinator.security.audit import Audit
 from fog_coordinator.security.operators import Operators
-from fog_coordinator.state.jobs.job_table import Entry
+from fog_coordinator.state.effects import EffectQueue
+from fog_coordinator.state.jobs.job_table import Entry, JobTable
+from fog_coordinator.state.nodes.node_table import Registry
 from fog_learning.core.source_contributions import without_parts
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.registered import registered_model
@@ -52,22 +53,37 @@ DATA_KEYS: Final = (
 
 
 class Registrar:
-    def __init__(self, fleet_state: FleetState, files: Holdings, audit: Audit, operators: Operators, complete: bool) -> None:
-        """complete: all jobs of the journal could be read; otherwise any version may be in use."""
-        self._fleet_state, self._models, self._files, self._audit, self._operators = fleet_state, fleet_state.models, files, audit, operators
-        self._complete = complete
-        self._spared = {version.ref for version in self._models}
+    """Adds results, pushed files and checked exports to the registry, and removes the versions that nothing needs."""
+
+    def __init__(
+        self,
+        models: ModelRegistry,
+        book: JobTable,
+        nodes: Registry,
+        files: Holdings,
+        audit: Audit,
+        operators: Operators,
+        out: EffectQueue,
+        *,
+        keep: int | None,
+        on_export: Callable[[float], None],
+    ) -> None:
+        """keep: see Rules.keep; None keeps all versions. on_export: called with the time when an export was made or has failed."""
+        self._models, self._book, self._nodes, self._files = models, book, nodes, files
+        self._audit, self._operators, self._out = audit, operators, out
+        self._keep, self._on_export = keep, on_export
+        self._spared = {version.ref for version in models}
         self._spared_until: float | None = None
         files.claims.append(self._digests)
-        for job in fleet_state.book.jobs:  # those of older releases have no account
-            job.inherited = job.inherited or inherited_account(job.spec, self._models)
+        for job in book.jobs:  # those of older releases have no account
+            job.inherited = job.inherited or inherited_account(job.spec, models)
 
     def add(self, now: float, version: ModelVersion) -> ModelVersion:
         """Give a version its number, and remove those that it pushes out."""
-        served = [number for job in self._fleet_state.book.jobs for name, number in job.model_versions() if name == version.name]
+        served = [number for job in self._book.jobs for name, number in job.model_versions() if name == version.name]
         version = self._models.add(replace(version, created_at=now), after=max(served, default=0))
-        if self._complete:
-            self._prune(now, version)
+        if self._keep is not None:
+            self._prune(now, version, self._keep)
         return version
 
     def on_result(self, now: float, entry: Entry, files: ResultFiles) -> None:
@@ -76,10 +92,10 @@ class Registrar:
         if files.model is not None:
             version = self.add(now, replace(_version_of(entry, files.model), provenance=self._base_provenance(entry)))
             job.registered_as = version.number
-            self._fleet_state.log(now, job, f"its model is {version.ref} in the registry")
+            self._out.write(entry.log.add(now, f"its model is {version.ref} in the registry"))
         job.own = files.own
         if job.own_digests:
-            self._fleet_state.log(now, job, f"its result has the personalised models of {len(job.own_digests)} of {len(job.own)} nodes")
+            self._out.write(entry.log.add(now, f"its result has the personalised models of {len(job.own_digests)} of {len(job.own)} nodes"))
         for export in files.exports:
             job.digest = ""  # the list of exports is not a model
             if job.pinned is not None and (exported := self._models.get(*job.pinned)) is not None:
@@ -97,10 +113,7 @@ class Registrar:
             self._on_pushed(now, outcome)
         elif (version := self._models.get(check.name, check.number)) is not None:
             self._models.set_export(version, check.precision, outcome.export or outcome.why, check.card)
-            self._fleet_state.admit_soon(now)
-            for entry in self._fleet_state.book.placed:
-                if entry.job.serves:
-                    self._fleet_state.touch(now, entry.job)
+            self._on_export(now)
 
     def on_timer(self, now: float) -> None:
         self._models.checks.on_timer(now)
@@ -135,27 +148,27 @@ class Registrar:
             )
             self.add(now, version)
         elif (row := self._audit.refused(now, check.user, PushModel.verb, check.name, outcome.why)) is not None:
-            self._fleet_state.out.write(row)
+            self._out.write(row)
 
-    def _prune(self, now: float, newest: ModelVersion) -> None:
+    def _prune(self, now: float, newest: ModelVersion, keep: int) -> None:
         """Each operator's versions count apart, or one could delete those of another by pushing."""
-        keep, used = self._fleet_state.rules.keep, model_uses(self._fleet_state.book, self._fleet_state.registry, self._models)
+        used = model_uses(self._book, self._nodes, self._models)
         own = [version for version in self._models.versions(newest.name) if version.user == newest.user]
         for version in own[:-keep]:
             if not (version.tags or version.ref in used or version.ref in self._spared):
                 self._models.remove(version.name, version.number)
                 if (row := self._audit.changed(now, COORDINATOR, "", RemoveModel.verb, f"{version.ref} keep={keep}")) is not None:
-                    self._fleet_state.out.write(row)
+                    self._out.write(row)
 
     def _digests(self) -> Iterator[str]:
         """Of the files that must stay. A record that cannot be read may name any file."""
         if self._models.unreadable:
             yield from self._files.store.names()
         yield from (file.digest for version in self._models for file in version.files)
-        for job in (entry.job for entry in self._fleet_state.book.live):  # the version's export may have been replaced since
+        for job in (entry.job for entry in self._book.live):  # the version's export may have been replaced since
             served = (file for held in job.serving.held for file in files_of(held.export)) if job.serving is not None else ()
             yield from (file.digest for file in (*job.files, *served))
-        yield from (digest for job in self._fleet_state.book.jobs for digest in job.own_digests)
+        yield from (digest for job in self._book.jobs for digest in job.own_digests)
         for check in self._models.checks:
             yield from (file.digest for file in (check.source, *(files_of(check.claimed) if check.claimed else ())))
 

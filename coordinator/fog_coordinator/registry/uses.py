@@ -8,8 +8,8 @@ from fog_coordinator.registry.projects import job_bases, result_bases
 from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobTable
+from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_coordinator.state.nodes.node_table import Registry
-from fog_coordinator.state.serving.reports import serving_state
 
 
 def model_uses(book: JobTable, nodes: Registry, models: ModelRegistry) -> dict[str, tuple[ModelUse, ...]]:

@@ -44,9 +44,8 @@ from fog_coordinator.state.effects import Tell
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import Entry
-from fog_coordinator.state.jobs.worker_reports import note_saves
+from fog_coordinator.state.jobs.worker_reports import READY, note_saves
 from fog_coordinator.state.nodes.node import Node
-from fog_coordinator.state.timeouts import READY
 from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import rounds_of

@@ -11,7 +11,6 @@ from typing import Any
 import msgspec
 
 from fog_common.wire.api.states import ENDED
-from fog_coordinator.api.usage import energy
 from fog_coordinator.state.effects import Row, Tables
 from fog_coordinator.state.jobs.history import ClosedRound
 from fog_coordinator.state.jobs.job import Job
@@ -63,7 +62,7 @@ def _history(job: Job, rounds: list[dict[str, Any]]) -> list[Row]:
     spans: list[UsageSpan] = []
     rows: list[Row] = []
     sent, joules, all_j = 0, 0.0, fsum(job.energy_j.values())
-    share = (energy(job).value or 0.0) / all_j if all_j else 0.0
+    share = (job.energy().value or 0.0) / all_j if all_j else 0.0
     for stored in rounds:
         item = msgspec.convert(stored, ClosedRound)
         number, before = item.record.round, (sent, joules)

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 import msgspec
 
+from fog_coordinator.fleet.enrolment import decode_ticket
 from fog_coordinator.security.audit import decode_entry
-from fog_coordinator.security.enrolment_tokens import decode_ticket
 from fog_coordinator.security.revocations import decode_name
 from fog_coordinator.state.counters import decode_tally
 from fog_coordinator.state.effects import CheckModel, Tables

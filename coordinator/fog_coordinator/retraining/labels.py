@@ -13,9 +13,9 @@ from fog_common.wire.text import listed
 from fog_common.wire.types import LARGEST
 from fog_coordinator.placement.eligible import is_there
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_coordinator.state.nodes.node_table import Registry
 from fog_coordinator.state.retraining import Loop
-from fog_coordinator.state.serving.reports import serving_state
 
 RETRY_S: Final = 60.0
 """After a failed cycle. It doubles with each further one, up to a day."""

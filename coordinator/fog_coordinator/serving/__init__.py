@@ -1,1 +1,1 @@
-"""Jobs that serve a model, and their rollouts. Read `lifecycle.py` first."""
+"""Jobs that serve a model: their nodes, rollouts, and the cuts of split inference. Read `lifecycle.py` first."""

@@ -18,7 +18,7 @@ from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.security.operators import Operators
 from fog_coordinator.security.signed_requests import REMEDY
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.serving.reports import serving_state
+from fog_coordinator.state.jobs.serving_reports import serving_state
 
 USERS: Final = 100
 """Ingress peers of a job; a further one replaces the first, which is admitted again when it asks."""

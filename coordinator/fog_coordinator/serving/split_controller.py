@@ -18,7 +18,7 @@ from fog_coordinator.serving.split_choice import CutChooser
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import Entry
-from fog_coordinator.state.serving.reports import serving_state
+from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_coordinator.state.serving.splits import Cutting
 from fog_learning.job.sections import Placing
 

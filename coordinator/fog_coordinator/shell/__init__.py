@@ -1,1 +1,1 @@
-"""The live coordinator around the pure core: its program, journal and files. Read `service.py` first."""
+"""The live coordinator around the pure core: its commands, configuration, journal, stores and threads. Read `service.py` first."""

@@ -1,1 +1,1 @@
-"""What the coordinator knows of nodes and jobs, and its rows in the journal. Read `jobs.py` first."""
+"""What the coordinator knows of jobs, nodes and served models, and its rows in the journal. Read `jobs/job.py` first, then `effects.py`."""

@@ -17,7 +17,7 @@ from fog_common.ids import Id
 from fog_common.telemetry.metrics import PLANES
 from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.messages import WorkerState
-from fog_common.wire.types import MANY, AllSums, Finite, NamedSums, Word
+from fog_common.wire.types import MANY, AllSums, Amount, Finite, NamedSums, Whole, Word
 from fog_coordinator.state.effects import Row
 
 MAX_NAMES: Final = 200
@@ -69,6 +69,27 @@ class Totals(Struct):
         if not self.base:
             return self.last
         return {name: self.base.get(name, 0.0) + self.last.get(name, 0.0) for name in (*self.last, *(self.base.keys() - self.last.keys()))}
+
+
+class Reading(Struct, frozen=True):
+    """Counters of a node and its worker of a job at a heartbeat, with which the next heartbeat is compared."""
+
+    process: Word
+    """Nonce of the node's agent."""
+    joules: NamedSums
+    """Joules by source."""
+    uses: NamedSums
+    """Joules by `joules/SOURCE/USE`."""
+    incarnation: Whole
+    """Incarnation of the worker."""
+    work: tuple[Amount, Amount, Amount]
+    """(CPU seconds, bytes sent, bytes received) of the worker."""
+    roles: NamedSums
+    """Seconds of computing by role."""
+    modelled: tuple[Amount, Amount] = (0.0, 0.0)
+    """(preparing, training): the worker's joules by its own model."""
+    at: Finite = 0.0
+    """Time of the heartbeat."""
 
 
 class Tally:

@@ -47,7 +47,7 @@ class Story:
         return [line for _, line in sorted(lines, key=lambda pair: pair[0])]
 
 
-def workers_of(node: Node | None) -> list[str]:
+def worker_lines(node: Node | None) -> list[str]:
     """'digits: ready, incarnation 2, view 5', of each worker on the node."""
     if node is None:
         return []

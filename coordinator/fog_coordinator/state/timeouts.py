@@ -1,17 +1,10 @@
-"""Waiting times of the coordinator in seconds, and phases of workers."""
+"""The coordinator's timeouts and limits."""
 
 from __future__ import annotations
-
-from typing import Final
 
 from msgspec import Struct
 
 from fog_common.wire.control.link_report import SLOW_HEARTBEAT_S
-
-READY: Final = "ready"
-REFUSED: Final = "refused"
-NOTHING: Final = -1
-"""Label of a task without a Save, or of one that went back to its beginning."""
 
 
 class Rules(Struct, frozen=True):

@@ -1,1 +1,1 @@
-"""What heartbeats report: energy, budgets, logs and results. Read `intake.py` first."""
+"""What nodes report: heartbeats, energy and faults, and the relays for their logs and data statistics. Read `heartbeats.py` first."""

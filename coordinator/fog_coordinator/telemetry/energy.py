@@ -21,7 +21,8 @@ from fog_common.wire.api.states import PREPARING, RUNNING
 from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.messages import Heartbeat, WorkerState
 from fog_common.wire.types import LARGEST
-from fog_coordinator.state.jobs.job import Job, Reading
+from fog_coordinator.state.counters import Reading
+from fog_coordinator.state.jobs.job import Job
 
 NO_ROLE: Final = "none"
 """Role of a worker that only keeps copies."""

@@ -22,7 +22,7 @@ from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.serving.monitoring import DriftState
 from fog_coordinator.api import serving_status
 from fog_coordinator.planning.planner import model_of
-from fog_coordinator.state.serving.reports import serving_state
+from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_lab.papers.base import Experiment, Outcome, ResultTable, TableRow
 from fog_learning.job.sections import JobFile
 from fog_sim.costs import Costs, model_costs

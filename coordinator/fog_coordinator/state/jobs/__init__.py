@@ -1,4 +1,4 @@
-"""TODO"""
+"""A job as the coordinator stores it: its tasks, rounds, log and usage, and what its workers report. Read `job.py` first."""
 
 from typing import TYPE_CHECKING
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from functools import cached_property
+from math import fsum
 from typing import Annotated, Any
 
 import msgspec
@@ -11,6 +12,8 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.ids import Id
 from fog_common.runtime.machine import Blob
+from fog_common.telemetry.metrics import PREPARE, SOURCES, TRAINING
+from fog_common.wire.api.jobs import Energy
 from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, FINISHED, PLACED, WAITING
 from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.messages import Placement
@@ -34,7 +37,6 @@ from fog_common.wire.types import (
     Hash,
     HashOrNone,
     IdOrNone,
-    NamedSums,
     SaveLabels,
     Task,
     Text,
@@ -45,6 +47,7 @@ from fog_common.wire.types import (
 from fog_coordinator.planning.free_tasks import worker_bytes
 from fog_coordinator.planning.hysteresis import Hysteresis
 from fog_coordinator.planning.planner import Plan
+from fog_coordinator.state.counters import Reading
 from fog_coordinator.state.effects import Row
 from fog_coordinator.state.jobs.assignments import Seat, Seating
 from fog_coordinator.state.jobs.usage import MOST_METERS, Metering, SentMeter
@@ -69,27 +72,6 @@ class Refuser(Struct, frozen=True):
     """Digest of the parts of the node's profile that only a repair changes."""
     text: Passage
     """The worker's reason."""
-
-
-class Reading(Struct, frozen=True):
-    """Counters of a node and its worker of a job at a heartbeat, with which the next heartbeat is compared."""
-
-    process: Word
-    """Nonce of the node's agent."""
-    joules: NamedSums
-    """Joules by source."""
-    uses: NamedSums
-    """Joules by `joules/SOURCE/USE`."""
-    incarnation: Whole
-    """Incarnation of the worker."""
-    work: tuple[Amount, Amount, Amount]
-    """(CPU seconds, bytes sent, bytes received) of the worker."""
-    roles: NamedSums
-    """Seconds of computing by role."""
-    modelled: tuple[Amount, Amount] = (0.0, 0.0)
-    """(preparing, training): the worker's joules by its own model."""
-    at: Finite = 0.0
-    """Time of the heartbeat."""
 
 
 class WorkerEnds(Struct, frozen=True):
@@ -268,7 +250,9 @@ class Job(Struct, dict=True):
             return int(told) * 1_000_000
         if self.serving is not None and not self.serving.is_cut:
             return SERVING_BYTES + self.serving.whole_bytes(memory or self.serving.memory.get(node, NodeMemory()), self.max_batch)
-        return SERVING_BYTES + (0 if self.serving is None else 2 * self.serving.session_bytes(next(iter(self.seating.on(node)), None)))
+        if self.serving is None or not (seats := self.seating.on(node)):
+            return SERVING_BYTES
+        return SERVING_BYTES + 2 * self.serving.split_bytes(seats[0].task, is_entry=seats[0].slot >= 0)
 
     @property
     def max_batch(self) -> int:
@@ -385,6 +369,19 @@ class Job(Struct, dict=True):
 
     def ideal_bytes(self) -> int:
         return sum(meter.ideal for meter in self.meters.values())
+
+    def energy(self) -> Energy:
+        """Joules of the job by use. The label is that of the least certain part."""
+        sources = [source for source in SOURCES if source in self.energy_j]
+        if not sources:
+            return Energy()
+        if self.whole_energy:
+            return Energy(value=sum(joules for _, joules in sorted(self.energy_j.items())), source=sources[-1])
+
+        def used(*uses: str) -> float:
+            return fsum(joules for key, joules in self.energy_by.items() if key.rpartition("/")[2] in uses)
+
+        return Energy(value=used(*TRAINING), source=sources[-1], preparing=used(PREPARE), idle=used("idle"), tail=used("tail"))
 
     def ends_as(self, why: str) -> str:
         """State of the job when its root has finished. why: reason of a failure, or ''."""

@@ -13,7 +13,7 @@ from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.security.privacy import JobPrivacy, Lineage, LineageAccount, RdpCurve
 from fog_common.wire.types import FEW
 from fog_coordinator.state.jobs.job_table import Entry
-from fog_coordinator.state.timeouts import READY
+from fog_coordinator.state.jobs.worker_reports import READY
 
 MAX_NEW_NOISE: Final = 16
 """New kinds of noise in one report. Each takes up to some hundredths of a second to bound."""

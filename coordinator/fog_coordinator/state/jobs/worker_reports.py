@@ -1,4 +1,4 @@
-"""Facts of a job from heartbeats: places of its Saves, numbers that are none, ends of workers. Pure."""
+"""What a job's workers have reported: their phases and tasks, where checkpoints are, metrics that are not numbers, and which have ended. Pure."""
 
 from __future__ import annotations
 
@@ -9,12 +9,18 @@ from typing import Final
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import RoundRecord
-from fog_common.wire.control.messages import WorkerState
+from fog_common.wire.control.messages import TaskState, WorkerState
 from fog_common.wire.types import FEW
+from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import Entry
 from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.nodes.node_table import Registry
 from fog_learning.core.source_contributions import without_parts
+
+READY: Final = "ready"
+REFUSED: Final = "refused"
+"""Phases of a worker."""
 
 MOST_PER_S: Final = 1e11
 """Bytes, seconds or whatever else one worker counts, in a second: more than any machine does."""
@@ -22,6 +28,24 @@ MOST_PER_S: Final = 1e11
 
 MOST_PROBLEMS: Final = 20
 """Numbers that are none, of which a job tells: a root may make up ever new names."""
+
+
+def worker_of(job: Job, node: Node | None) -> WorkerState | None:
+    return node.workers.get(job.id) if node is not None else None
+
+
+def workers_of(job: Job, registry: Registry, nodes: Iterable[str] | None = None) -> dict[str, WorkerState]:
+    """Node -> the last report of the job's worker there, in order of names. nodes: None for all of the job."""
+    names = sorted(job.participants() if nodes is None else nodes)
+    return {name: worker for name in names if (worker := worker_of(job, registry.get(name))) is not None}
+
+
+def task_state(job: Job, seat: Seat, node: Node) -> TaskState | None:
+    """Last reported state of the live instance of a task."""
+    worker = worker_of(job, node)
+    if worker is None or worker.incarnation != seat.incarnation:
+        return None
+    return next((state for state in worker.tasks if state.task == seat.task and state.since == seat.since), None)
 
 
 def note_saves(entry: Entry, node: str, old: WorkerState | None, new: WorkerState) -> None:

@@ -26,9 +26,8 @@ from fog_common.wire.security.privacy import LedgerStates
 from fog_common.wire.text import printable
 from fog_common.wire.types import FEW, Amount, Finite
 from fog_common.wire.versions import mismatch
-from fog_coordinator.state.counters import Totals
+from fog_coordinator.state.counters import Reading, Totals
 from fog_coordinator.state.effects import Row
-from fog_coordinator.state.jobs.job import Reading
 from fog_coordinator.state.nodes.outages import Outages
 from fog_coordinator.state.nodes.plausibility import plausible
 

@@ -10,7 +10,6 @@ from fog_common.ids import Id
 from fog_common.wire.data.inputs import Scale
 from fog_common.wire.serving.deployment import EarlyExit, Export, Release
 from fog_common.wire.types import FEW, MANY, Finite, Whole
-from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.serving.rollout import Rollout
 from fog_coordinator.state.serving.splits import Cutting
 from fog_learning.serving.inference.split_settings import blocks_bytes
@@ -66,15 +65,11 @@ class Serving(Struct):
     def attempt(self) -> int:
         return 0 if self.rollout is None else self.rollout.attempt
 
-    def session_bytes(self, seat: Seat | None) -> int:
-        """Memory of the largest version for a task; None: for one that is still to come."""
-        cutting = self.cutting
-        if cutting is None or not cutting.plan.is_cut:
-            return max(served.export.memory_bytes for served in self.held)
-        if seat is None:
-            return 0
-        split = cutting.of_entry if seat.slot >= 0 else cutting.of_segment
-        return max(blocks_bytes(served.export, split(seat.task, served.version, served.export).blocks) for served in self.held)
+    def split_bytes(self, task: str, is_entry: bool) -> int:
+        """Memory for a task's blocks of the largest version, in a job whose model is cut."""
+        assert self.cutting is not None
+        split = self.cutting.of_entry if is_entry else self.cutting.of_segment
+        return max(blocks_bytes(served.export, split(task, served.version, served.export).blocks) for served in self.held)
 
     @property
     def is_cut(self) -> bool:

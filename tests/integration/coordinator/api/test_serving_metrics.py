@@ -13,7 +13,7 @@ from fog_common.telemetry.exposition import render
 from fog_common.telemetry.metrics import SERVING, Samples, parts
 from fog_common.wire.serving.monitoring import CaptureState, DriftState, MonitorState
 from fog_coordinator.api.prometheus import Exporter
-from fog_coordinator.state.serving.reports import serving_state
+from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_learning.serving.inference.messages import InferRequest
 from support.panels import DEPLOY, queries
 from support.prometheus import promtool

@@ -16,7 +16,7 @@ from fog_common.identity.keys import new_key, point_of
 from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.api.requests import ReadAudit, ReadNode, ReadRevoked, RemoveNode, RevokeNode
 from fog_common.wire.security.enrolment import EnrolAnswer, Renewal
-from fog_coordinator.security.enrolment import OFFER_S, REMEMBERED_S
+from fog_coordinator.fleet.enrolment import OFFER_S, REMEMBERED_S
 from fog_coordinator.state.effects import JournalRecord, Tell
 from support.enrolling import START, Office, request_of
 from support.few import draws

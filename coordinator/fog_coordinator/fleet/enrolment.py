@@ -5,21 +5,23 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
+from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, Refused, WireError
 from fog_common.identity.enrolment_token import SECRET_BYTES, OneTimeKey
 from fog_common.identity.interfaces import Holder, Issuer, Keys
-from fog_common.ids import CLOUD_SITE, COORDINATOR
+from fog_common.ids import CLOUD_SITE, COORDINATOR, Id
 from fog_common.wire import topics
 from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.api.enrolment import TicketList, TicketShown
 from fog_common.wire.api.requests import EnrolNodes
 from fog_common.wire.clocks import utc
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRefusal, EnrolRequest, Renewal
+from fog_common.wire.types import Finite, ShortBytes, Text, Tier, Word
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.security.audit import Audit
-from fog_coordinator.security.enrolment_tokens import EnrolTicket, decode_ticket
 from fog_coordinator.security.operators import Operators
 from fog_coordinator.state.effects import BrokerGuest, Row, Tables, Tell
 from fog_coordinator.state.nodes.node import Node
@@ -29,6 +31,33 @@ REMEMBERED_S: Final = 86_400.0
 """Time after its expiry for which a ticket stays, so that a late node hears why it is refused."""
 OFFER_S: Final = 600.0
 """Longest time between two renewals for a node that does not take them."""
+
+
+class EnrolTicket(Struct, frozen=True):
+    """A node's one-time key as the journal has it, without its secret. A node has at most one."""
+
+    node: Id
+    tier: Tier
+    site: Id
+    token: Word
+    """Of the operator's question, which may come again."""
+    salt: Text
+    """The secret follows from this and the coordinator's private key."""
+    made_at: Finite
+    expires_at: Finite
+    used_by: ShortBytes = b""
+    """The public key for which it was spent."""
+    closed: bool = False
+    """The node has stored its certificate, or the time is over: the broker needs no user for it."""
+    offset_s: Finite = 0.0
+    """The wall clock minus the times above, when they were set."""
+
+    def row(self) -> Row:
+        return Row("tickets", (self.node,), msgspec.msgpack.encode(self))
+
+
+def decode_ticket(body: bytes) -> EnrolTicket:
+    return msgspec.msgpack.decode(body, type=EnrolTicket)
 
 
 class Enrolments:
