@@ -49,11 +49,11 @@ def _require_captured(section: config.Document) -> None:
     """Check this first, because the remedy of another error could be to move rows, which a loop must not."""
     try:
         job = section.to(JobFile)
-        method = method_of(job)
+        method_of(job)
     except ConfigError:  # reading the job names these
         return
     try:
-        require_captured(job, method)
+        require_captured(job)
     except ConfigError as error:
         raise section.located(error) from None
 

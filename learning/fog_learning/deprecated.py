@@ -9,6 +9,8 @@ from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.costs.demands import Demands
 from fog_learning.core.registry import METHODS, method_of
 from fog_learning.core.round_settings import StarSettings
+from fog_learning.features.feature import check_step
+from fog_learning.features.table import SECTIONS_STEP
 from fog_learning.job.aggregation import tolerated
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
@@ -23,6 +25,10 @@ ASYNCHRONOUS: Final = method_of(
 )
 build, check, demands, variant = ASYNCHRONOUS.build, ASYNCHRONOUS.check, ASYNCHRONOUS.demands, METHODS["fedavg"].variant
 idle_at_server = StarSettings.idle_optimizer_keys
+
+
+def check_job(job: JobFile) -> None:
+    check_step(job, SECTIONS_STEP)
 
 
 def krum(updates: Sequence[Arrays], like: Arrays, names: Sequence[str], f: int, most: int) -> Array:

@@ -65,7 +65,7 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
         from fog_agent.worker.monitor.training_snapshot import frozen_copy
         from fog_learning.training.captured import CAPTURED
 
-        if slots[0] and captured_conflict(job, method_of(job)) is None:
+        if slots[0] and captured_conflict(job) is None:
             options["paths"] = setup.datasets | {CAPTURED: str(frozen_copy(setup, job.retrain.name))}
         options |= {} if job.learner else {"inherited": desired.inputs}
     if desired.light:

@@ -47,8 +47,7 @@ from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.fragments import smallest
 from fog_common.wire.control.messages import DesiredJob, WorkerState
 from fog_common.wire.security.privacy import EPSILON_SPENT
-from fog_learning.core.op import no_step
-from fog_learning.core.op_table import Op
+from fog_learning.core.op import Op, no_step
 from fog_learning.core.registry import method_of
 from fog_learning.privacy.secrets import NodeSecrets
 

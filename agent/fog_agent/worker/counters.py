@@ -15,7 +15,7 @@ from fog_common.transfer.messages import PublishFrame
 from fog_common.wire.byte_counters import SAVED, SENT_AS, ByteUse
 from fog_common.wire.control.usage import Mark, Usage
 from fog_common.wire.types import FEW
-from fog_learning.core.op_table import Op
+from fog_learning.core.op import Op
 
 
 class UsageCounter:

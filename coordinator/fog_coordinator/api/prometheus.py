@@ -58,7 +58,7 @@ from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
 from fog_learning.compression.auto.ladder import ROUNDS
 from fog_learning.core.method import ACCURACY
-from fog_learning.core.op_table import Op
+from fog_learning.core.op import Op
 
 
 def add_serving(samples: Samples, entry: Entry, registry: Registry, fresh: set[str]) -> None:

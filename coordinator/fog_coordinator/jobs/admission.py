@@ -153,8 +153,8 @@ def place(job: Job, file: JobFile, method: Method, registry: Registry, taken: Ma
     if why := ungrouped(file, job.roster, known):
         job.roster = []  # nodes that join may fill the group
         return WAITING, why
-    if file.contributions and (why := too_many_to_value(file, len(job.roster))):
-        return WAITING, f"contributions: {why}"
+    if file.contributions and (reason := too_many_to_value(file, len(job.roster))):
+        return WAITING, f"contributions: {reason}"
     tasks, needs = free_tasks(file, method), role_needs(file, method)
     named = tree.named_root(file.given_topology, known)
     layers = [role for role in method.roles if role.bound == "tree"]

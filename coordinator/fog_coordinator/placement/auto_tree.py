@@ -19,7 +19,7 @@ from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
-from fog_learning.features.contributions import keeps_first_tree
+from fog_learning.features.topology import keeps_first_tree
 from fog_learning.job.objectives import Cost
 from fog_learning.job.sections import JobFile, Placing, Topology
 from fog_learning.protocols.tree.tradeoff import LinkCosts

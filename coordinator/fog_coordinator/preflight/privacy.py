@@ -10,7 +10,7 @@ from fog_coordinator.preflight.readiness import lacking
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node_table import Registry
-from fog_learning.features.differential_privacy import too_few_for_a_group
+from fog_learning.features.secure_aggregation import too_few_for_a_group
 from fog_learning.job.privacy import SMALLEST_GROUP
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.secure.messages import threshold

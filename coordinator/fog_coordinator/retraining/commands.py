@@ -37,7 +37,7 @@ def start_loop(core: Core, now: float, user: str, question: StartLoop) -> LoopSt
     check_owner(core, user, served.id, served.user)
     check_label_gate(served.serving)
     job, method = core.check(file.cycle_job(f"{file.model}:{served.serving.active.version}"))
-    require_captured(job, method)
+    require_captured(job)
     pinned, _ = pin(job, method, core.models)
     check_files(job_spec(pinned), core.files)
     loop = core.loops.by_model.get(file.model) or Loop(file, user, now)

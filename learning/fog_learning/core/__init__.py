@@ -1,4 +1,4 @@
-"""The vocabulary of all folders above: Method, Role, Op, Backend, Arrays, Ledger, costs, the method registry and the job reader.
+"""The vocabulary of all folders above: Method, Role, Op, Backend, Arrays, Ledger, costs and the method registry.
 
 Read `method.py` first.
 """

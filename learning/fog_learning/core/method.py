@@ -19,7 +19,6 @@ from fog_learning.core.anomaly_scores import MEAN_SCORE, THRESHOLD
 from fog_learning.core.class_counts import TRAIN
 from fog_learning.core.costs.demands import Demands
 from fog_learning.core.costs.traffic import Count
-from fog_learning.core.features import Feature
 from fog_learning.core.job_metrics import EVALUATION_LOSS, JobMetrics, named_metrics
 from fog_learning.core.op import Op
 from fog_learning.core.op_table import GRANT
@@ -299,10 +298,10 @@ class Method(Struct, frozen=True):
     """It trains with `loss: reconstruction`: by the ops for whole models, to one model, whose evaluations pass its Ledger."""
     strategies: bool = False
     """Its root makes each model by ops with `Op.strategy`, so a job may bring a `strategy`."""
-    refuses: Mapping[Feature, str] = {}
-    """Feature -> why the method cannot have it, as the rest of a sentence that begins with "method NAME"."""
+    refuses: Mapping[str, str] = {}
+    """Name of a feature in `fog_learning.features.table` -> why the method cannot have it, as the rest of a sentence after "method NAME"."""
     secure: bool = False
-    """Its trainers mask their updates. A method that supports `privacy.secure_aggregation` has such a variant."""
+    """Its trainers mask their updates. A method that supports `privacy.secure_aggregation` has such a variant, as `secure_variant` makes it."""
     contacts: bool = False
     """On nodes that move, its machines get the event Nearby."""
 
@@ -351,6 +350,23 @@ class Method(Struct, frozen=True):
 
     def role(self, name: str) -> Role:
         return next(role for role in self.roles if role.name == name)
+
+    def with_inferred_support(self) -> Method:
+        """Return the descriptor whose `learners`, `strategies`, `side_heads`, `autoencoders` and `contacts` follow from its other fields.
+
+        A built-in method calls this in place of setting them, and names in `refuses` what it cannot have although its ops would allow it.
+        """
+        ops = {row.name for row in self.ops}
+        trains_whole_model = self.rates_model and self.gives_model and self.segments is None
+        has_one_model = trains_whole_model and self.own(self.plan()) == "none"
+        return replace(
+            self,
+            learners="train" in ops and "learner" not in self.refuses,
+            strategies="aggregate" in ops and "strategy" not in self.refuses,
+            side_heads=has_one_model,
+            autoencoders=has_one_model and "anomalies" not in self.refuses,
+            contacts=any(role.bound == "slot" and role.name in role.talks_to for role in self.roles),
+        )
 
     def holding(self, copies: float, *roles: str) -> Method:
         """The descriptor in which the tasks of these roles hold so many more models."""

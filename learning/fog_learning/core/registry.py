@@ -1,4 +1,4 @@
-"""The learning methods that this process may load, and the strict reading of a job's `method` section.
+"""The learning methods that this process may load, and the method and plan that a job's section `method` names.
 
 The methods in `methods/` and `research/` (one folder each) are always allowed. Others come with installed packages: an entry point of the group
 `foglearn.methods`, whose name is the method's and whose object is its descriptor, and the method's name in the configuration of the

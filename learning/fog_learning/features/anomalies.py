@@ -1,44 +1,57 @@
-"""Checks of a job that finds anomalies (`loss: reconstruction`). Pure."""
+"""Anomaly detection: `loss: reconstruction`, the model `autoencoder` and `evaluation.false_alarms`. Pure."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from msgspec import UNSET, Struct
+from msgspec import UNSET
 
 from fog_common.errors import ConfigError
+from fog_learning.core.registry import method_of
+from fog_learning.features.feature import AT_SETTING, Conflict, Feature, not_default
+from fog_learning.features.personalisation import keeps_blocks
 from fog_learning.job.sections import JobFile
-
-if TYPE_CHECKING:
-    from fog_learning.core.method import Method
+from fog_learning.models.groups import model_sections
 
 AUTOENCODER: Final = "autoencoder"
 SEE: Final = "see `fogctl docs anomalies`"
+_ONE_MODEL: Final = "one threshold needs one model for all nodes"
 
 
-def check_anomalies(job: JobFile, method: Method, plan: Struct) -> None:
-    """ConfigError, which begins with the key at fault, unless the job has none of the keys of anomaly detection, or ends with one model and its threshold."""
-    autoencoder = job.model.get("name") == AUTOENCODER
-    if not job.finds_anomalies:
-        if autoencoder or any(group.model.get("name") == AUTOENCODER for group in (job.models or {}).values()):
-            raise ConfigError(f"loss: model {AUTOENCODER} learns to reproduce its input; set `loss: reconstruction`, {SEE}")
-        if job.evaluation.false_alarms is not UNSET:
-            raise ConfigError("evaluation.false_alarms: only a job with `loss: reconstruction` has a threshold; remove the key")
+def check_unused(job: JobFile) -> None:
+    """Refuse the keys of anomaly detection in a job with another loss."""
+    if job.finds_anomalies:
         return
-    one_model = "one threshold needs one model for all nodes"
-    refusals = (
-        (not method.autoencoders, f"method.name: {method.name} does not train with `loss: reconstruction`; use fedavg, fog, gossip or centralized"),
-        (not autoencoder, f"model: `loss: reconstruction` needs `model: {{name: {AUTOENCODER}}}`"),
-        ("classes" in job.model, "model.classes: an autoencoder has as many outputs as inputs; remove the key"),
-        (bool(job.model.get("exits")), "model.exits: early exit needs class probabilities; remove the key"),
-        (bool(method.shared(plan)), f"method.layers: {one_model}; remove the key"),
-        (job.adaptation is not None, f"adaptation: {one_model}; remove the section"),
-        (job.evaluation.where == "none", "evaluation.where: the threshold comes from held-out examples; set federated or central"),
-        (job.data.label is not None, "data.label: `loss: reconstruction` learns without labels; to leave a column out, list it in data.ignore"),
-        (job.data.columns is not UNSET, "data.columns: as_written needs a label; give the order of the columns in data.features"),
-        (job.data.partition.kind != "iid", f"data.partition.kind: {job.data.partition.kind} needs labels, and this job reads none; use iid"),
-        (job.train.class_weights is not UNSET, "train.class_weights: `loss: reconstruction` has no classes; remove the key"),
-        (job.train.label_smoothing is not UNSET, "train.label_smoothing: `loss: reconstruction` has no classes; remove the key"),
-    )
-    if why := next((why for wrong, why in refusals if wrong), ""):
-        raise ConfigError(f"{why}; {SEE}")
+    if any(model.get("name") == AUTOENCODER for model in model_sections(job).values()):
+        raise ConfigError(f"loss: model {AUTOENCODER} learns to reproduce its input; set `loss: reconstruction`, {SEE}")
+    if job.evaluation.false_alarms is not UNSET:
+        raise ConfigError("evaluation.false_alarms: only a job with `loss: reconstruction` has a threshold; remove the key")
+
+
+FEATURE: Final = Feature(
+    "loss: reconstruction",
+    "Anomaly detection",
+    name="anomalies",
+    wording=f"{AT_SETTING}; {SEE}",
+    rules=(
+        Conflict(
+            "method.name",
+            "$method does not train with `loss: reconstruction`; use fedavg, fog, gossip or centralized",
+            lambda job: not method_of(job).autoencoders,
+        ),
+        Conflict("model", f"`loss: reconstruction` needs `model: {{name: {AUTOENCODER}}}`", lambda job: job.model.get("name") != AUTOENCODER),
+        Conflict("model.classes", "an autoencoder has as many outputs as inputs; remove the key", lambda job: "classes" in job.model),
+        Conflict("model.exits", "early exit needs class probabilities; remove the key"),
+        Conflict("method.layers", f"{_ONE_MODEL}; remove the key", keeps_blocks),
+        Conflict("adaptation", f"{_ONE_MODEL}; remove the section"),
+        Conflict("evaluation.where: none", "the threshold comes from held-out examples; set federated or central"),
+        not_default("data.label", "`loss: reconstruction` learns without labels; to leave a column out, list it in data.ignore"),
+        Conflict("data.columns", "as_written needs a label; give the order of the columns in data.features"),
+        *(
+            Conflict(f"data.partition.kind: {kind}", f"{kind} needs labels, and this job reads none; use iid")
+            for kind in ("dirichlet", "shards", "labels")
+        ),
+        not_default("train.class_weights", "`loss: reconstruction` has no classes; remove the key"),
+        not_default("train.label_smoothing", "`loss: reconstruction` has no classes; remove the key"),
+    ),
+)

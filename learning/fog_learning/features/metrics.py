@@ -1,8 +1,8 @@
-"""Checks of the metrics that a job names: in its file, and against a Learner's trial evaluation. Pure."""
+"""The metrics that a job names, in `evaluation.metrics` or `learner.metrics`, and whether a Learner returns them. Pure."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Final
 
 from msgspec import UNSET
 
@@ -13,25 +13,16 @@ from fog_learning.core.class_counts import COUNT, MOST_CLASSES, RESERVED, TRAIN,
 from fog_learning.core.evaluation_sums import EXAMPLES, rated_numbers
 from fog_learning.core.job_metrics import OF_CLASS, JobMetrics, named_metrics, recorded_name
 from fog_learning.core.metric_formula import names_in
+from fog_learning.core.registry import method_of
+from fog_learning.features.feature import AT_FEATURE, Conflict, Feature
 from fog_learning.job.learner import Metric
 from fog_learning.job.sections import JobFile
 
-if TYPE_CHECKING:
-    from fog_learning.core.method import Method
 
-
-def check_metrics(job: JobFile, method: Method) -> None:
-    """Check `learner.metrics` and `evaluation.metrics`.
-
-    Raises:
-        ConfigError: A metric could never be measured, or its name means something else. The text begins with the key at fault.
-    """
+def check_learner_metrics(job: JobFile) -> None:
+    """Refuse a metric of `learner.metrics` that could never be measured, or whose name means something else."""
     if job.learner is UNSET:
-        if job.evaluation.metrics is not UNSET:
-            _check_built_in(job, job.evaluation.metrics, method)
         return
-    if job.evaluation.metrics is not UNSET:
-        raise ConfigError("evaluation.metrics: a Learner's job names its metrics under learner.metrics, such as `metrics: {macro_f1: max}`")
     named = job.learner.goals
     for name in named:
         _check_named(job, name, named)
@@ -67,22 +58,38 @@ def _check_named(job: JobFile, name: str, named: dict[str, Metric]) -> None:
             raise ConfigError(f"{key}.formula: {other} is a metric of train, and formulas read those of evaluate")
 
 
-def _check_built_in(job: JobFile, names: tuple[str, ...], method: Method) -> None:
-    classes = job.model.get("classes")
+def _check_built_in(job: JobFile) -> None:
+    assert job.evaluation.metrics is not UNSET
+    names, method, classes = job.evaluation.metrics, method_of(job), job.model.get("classes")
     classes = classes if isinstance(classes, int) else MOST_CLASSES
     beyond = [name for name in names if (found := OF_CLASS.fullmatch(name)) and int(found[2]) >= classes]
     reasons = (
-        (job.loss != "cross_entropy", f"these are classification metrics, and the job has `loss: {job.loss}`"),
-        (job.evaluation.where == "none", "nothing is evaluated with where: none"),
-        (not method.rates_model or method.rates_at_slots, f"method {method.name} has no common classifier to evaluate"),
-        (job.adaptation is not None, "adaptation is measured by accuracy alone; remove one of the two"),
         (method.branches and names[0] != "accuracy", f"method {method.name} measures what a source adds by accuracy; name that first"),
         (len(set(names)) < len(names), "a metric is listed twice"),
         (classes > MOST_CLASSES, f"the model has {classes} classes, and at most {MOST_CLASSES} can be counted"),
         (bool(beyond), f"{', '.join(beyond)}: classes are numbered from 0 to {classes - 1}"),
     )
-    if why := next((why for wrong, why in reasons if wrong), ""):
+    if why := next((why for wrong, why in reasons if wrong), None):
         raise ConfigError(f"evaluation.metrics: {why}")
+
+
+FEATURE: Final = Feature(
+    "evaluation.metrics",
+    "Classification metrics",
+    wording=AT_FEATURE,
+    rules=(
+        Conflict("learner", "a Learner's job names its metrics under learner.metrics, such as `metrics: {macro_f1: max}`"),
+        *(Conflict(f"loss: {loss}", f"these are classification metrics, and the job has `loss: {loss}`") for loss in ("mse", "reconstruction")),
+        Conflict("evaluation.where: none", "nothing is evaluated with where: none"),
+        Conflict(
+            "method.name",
+            "method $method has no common classifier to evaluate",
+            lambda job: not method_of(job).rates_model or method_of(job).rates_at_slots,
+        ),
+        Conflict("adaptation", "adaptation is measured by accuracy alone; remove one of the two"),
+        _check_built_in,
+    ),
+)
 
 
 def missing_metrics(job: JobFile, numbers: Numbers) -> list[str]:

@@ -1,49 +1,65 @@
-"""Which jobs with the section `retrain` train on captured rows. Each node decides this itself, so no job moves a captured row."""
+"""A job that starts from a version: the section `retrain`.
+
+Each node decides itself whether such a job also trains on its captured rows, so no job moves a captured row. Pure.
+"""
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec import UNSET
 
-from fog_common.errors import ConfigError
-from fog_learning.core.method import Method
+from fog_common.errors import raise_first
+from fog_learning.core.registry import method_of
+from fog_learning.features.feature import Conflict, Feature, not_default
 from fog_learning.job.sections import JobFile
 
+_ONE_MODEL: Final = "starts one common model from a version; remove one of the two"
+FEATURE: Final = Feature(
+    "retrain",
+    "Retraining",
+    wording="{key}: this does not go with `retrain`, which {reason}",
+    rules=(
+        Conflict("method.name", _ONE_MODEL, lambda job: (not method_of(job).gives_model or method_of(job).branches) and not job.models),
+        Conflict("models", _ONE_MODEL),
+    ),
+)
 
-def check_retrain(job: JobFile, method: Method) -> None:
-    """Raise ConfigError, which begins with the key at fault, if the job cannot start from a version or has no rows to go on with."""
-    assert job.retrain is not UNSET
-    if not method.gives_model or method.branches or job.models:
-        key = "models" if job.models else "method.name"
-        raise ConfigError(f"{key}: this does not go with `retrain`, which starts one common model from a version; remove one of the two")
-    if job.retrain.old_rows:
-        return
-    require_captured(job, method)
-    if job.learner is UNSET and not job.data.local:
-        raise _conflict("data.local", "with old_rows: 0 each node has only its own examples; set local: true")
-    if job.learner is UNSET and job.evaluation.where == "central":
-        raise _conflict("evaluation.where", "with old_rows: 0 there is no test set; set where: none")
+_STAY: Final = "captured examples stay on their node; remove the key"
+_CAPTURED: Final = (
+    Conflict("method.name", "it needs one model of which only updates travel; use fedavg, fog or gossip", lambda job: not method_of(job).learners),
+    *(Conflict(key, _STAY) for key in ("privacy.share_samples", "data.shared", "data.arrive")),
+    Conflict("data.views", "requests are whole examples; remove the section"),
+    Conflict("method.layers", "the result must be a whole model; remove the key"),
+    not_default("loss", "only the requests of a classifier get labels"),
+    Conflict("learner.flower", "a Flower client cannot read captured examples; write a Learner"),
+)
+WITHOUT_OLD_ROWS: Final = Feature(
+    "retrain.old_rows",
+    "Retraining on captured examples",
+    when=lambda job: job.retrain and not job.retrain.old_rows,
+    wording="{key}: this does not go with retraining on captured examples, because {reason}",
+    rules=(
+        *_CAPTURED,
+        Conflict(
+            "data.local: false",
+            "with old_rows: 0 each node has only its own examples; set local: true",
+            lambda job: job.learner is UNSET and not job.data.local,
+        ),
+        Conflict(
+            "evaluation.where: central",
+            "with old_rows: 0 there is no test set; set where: none",
+            lambda job: job.learner is UNSET and job.evaluation.where == "central",
+        ),
+    ),
+)
 
 
-def captured_conflict(job: JobFile, method: Method) -> tuple[str, str] | None:
+def captured_conflict(job: JobFile) -> tuple[str, str] | None:
     """Return the key that keeps a job from training on captured rows, and the reason; None if it can."""
-    data, stay = job.data, "captured examples stay on their node; remove the key"
-    conflicts = (
-        (not method.learners, "method.name", "it needs one model of which only updates travel; use fedavg, fog or gossip"),
-        (job.privacy.share_samples not in (False, "none", ()), "privacy.share_samples", stay),
-        (data.moves, "data.shared" if data.shared else "data.arrive", stay),
-        (data.views, "data.views", "requests are whole examples; remove the section"),
-        (job.method.get("layers"), "method.layers", "the result must be a whole model; remove the key"),
-        (job.loss != "cross_entropy", "loss", "only the requests of a classifier get labels"),
-        (job.learner and job.learner.flower, "learner.flower", "a Flower client cannot read captured examples; write a Learner"),
-    )
-    return next(((key, reason) for given, key, reason in conflicts if given), None)
+    return next((fault for conflict in _CAPTURED for fault in conflict.faults(job).items()), None)
 
 
-def require_captured(job: JobFile, method: Method) -> None:
+def require_captured(job: JobFile) -> None:
     """Raise ConfigError unless the job can train on captured rows, as that of a loop must."""
-    if conflict := captured_conflict(job, method):
-        raise _conflict(*conflict)
-
-
-def _conflict(key: str, reason: str) -> ConfigError:
-    return ConfigError(f"{key}: this does not go with retraining on captured examples, because {reason}")
+    raise_first(WITHOUT_OLD_ROWS.errors(job, _CAPTURED)[:1])

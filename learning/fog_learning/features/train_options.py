@@ -9,7 +9,9 @@ from msgspec import UNSET
 
 from fog_common.errors import ConfigError
 from fog_learning.core.op import Op, no_step
+from fog_learning.core.registry import method_of
 from fog_learning.data.known import known_shape
+from fog_learning.features.feature import Feature
 from fog_learning.job.ineffective_keys import Idle, refuse_idle
 from fog_learning.job.sections import JobFile
 
@@ -20,14 +22,14 @@ LIMITS: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     "training.ops": ((), ""),
     "methods.per_fedavg.ops": ((), ""),
     "methods.ditto.ops": (("local_epochs",), "counts the steps of its two models by method.local_steps and method.own_steps"),
-    "methods.centralized.ops": (("local_epochs",), "takes a batch of every node in each of its method.round_steps"),
+    "research.centralized.ops": (("local_epochs",), "takes a batch of every node in each of its method.round_steps"),
     MOVING: (("schedule", "local_epochs", "class_weights"), "trains once on the rows of each interval, whose number and classes vary (data.arrive)"),
-    "methods.distill.ops.student": (
+    "research.distill.ops.student": (
         ("schedule", "local_epochs", "class_weights", "label_smoothing"),
         "also learns from the outputs of other nodes, in separate steps",
     ),
-    "methods.fcddt.ops": (OPTIONS, "cuts the model, so that no node has the whole training step"),
-    "protocols.vertical.ops.training": (OPTIONS, "cuts the model, so that no node has the whole training step"),
+    "research.fcddt.ops": (OPTIONS, "cuts the model, so that no node has the whole training step"),
+    "research.vertical.ops.training": (OPTIONS, "cuts the model, so that no node has the whole training step"),
 }
 """Module of a training op, in this package -> (the options that it does not support, the reason after "method NAME")."""
 OTHERWISE: Final = (OPTIONS, "has its own training step")
@@ -98,3 +100,11 @@ def _check_schedule(job: JobFile) -> None:
         raise ConfigError(f"train.schedule.warmup_rounds: expected less than train.rounds ({train.rounds}), got {schedule.warmup_rounds:g}")
     if schedule.min_lr >= train.lr:
         raise ConfigError(f"train.schedule.min_lr: expected less than train.lr ({train.lr:g}), got {schedule.min_lr:g}")
+
+
+def _idle(job: JobFile) -> Iterator[Idle]:
+    if (schedule := job.train.lr_schedule) is not None and schedule.kind != "step":
+        yield Idle("train.schedule", ("every", "factor"), f"only kind: step reads it, this is {schedule.kind}")
+
+
+FEATURE: Final = Feature("train", "Options of the training loop", rules=(lambda job: check_train_options(job, method_of(job).ops),), idle=_idle)

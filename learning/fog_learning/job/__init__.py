@@ -1,4 +1,4 @@
-"""The job file as types, and the checks between its keys. Read `sections.py` first; `fog_learning.validation.job_reader` reads a file."""
+"""The job file as types. Read `sections.py` first. The checks between keys are in `features/`, and `validation/` reads a file."""
 
 from typing import TYPE_CHECKING
 

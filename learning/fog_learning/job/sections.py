@@ -211,6 +211,11 @@ class Data(Struct, frozen=True, forbid_unknown_fields=True):
         return self.arrive is not None or self.shared is not None
 
     @property
+    def fills_missing(self) -> bool:
+        """Whether a number takes the place of a missing value."""
+        return self.missing not in (UNSET, "refuse", "drop")
+
+    @property
     def seen(self) -> dict[str, View]:
         """The section `views`, whichever way each is written."""
         return {name: view if isinstance(view, View) else View(view) for name, view in self.views.items()}
@@ -599,6 +604,16 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     def held_out(self) -> int:
         """Number of slots that never train."""
         return 0 if self.adaptation is None else self.adaptation.held_out
+
+    @property
+    def stated_slots(self) -> int:
+        """Number of slots as far as the job tells; 0 if it takes all nodes that match."""
+        return self.nodes.count or len(self.nodes.select.names)
+
+    @property
+    def training_slots(self) -> int:
+        """As `stated_slots`, without those that are held out."""
+        return max(0, self.stated_slots - self.held_out)
 
     @property
     def evaluates_privately(self) -> bool:

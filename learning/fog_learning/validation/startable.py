@@ -31,7 +31,7 @@ def check_startable(job: JobFile) -> None:
     """ConfigError, which begins with the key at fault, for a job that the coordinator or the nodes would refuse."""
     method, plan = plan_of(job)
     check_placement(job, method)
-    if job.given_topology.layers and _slots(job) == 1:
+    if job.given_topology.layers and job.stated_slots == 1:
         raise ConfigError("topology.layers: a cluster needs 2 members, and the job has 1 node; use more nodes, or remove the key")
     if job.learner is not UNSET or "registry" in job.model:
         return
@@ -65,13 +65,8 @@ def check_placement(job: JobFile, method: Method) -> None:
         raise ConfigError(f"placement.objective: the costs of method {method.name} are not known; only tier, site, names and labels choose its nodes")
 
 
-def _slots(job: JobFile) -> int:
-    """0 if the job does not say."""
-    return job.nodes.count or len(job.nodes.select.names)
-
-
 def _check_sources(job: JobFile, method: Method) -> None:
-    if not (job.data.views or job.data.local) and _slots(job) > 1:
+    if not (job.data.views or job.data.local) and job.stated_slots > 1:
         raise ConfigError(f"data: the sources of method {method.name} need the same examples, and a partition gives each others; set data.views")
 
 
@@ -81,7 +76,7 @@ def _check_data(job: JobFile) -> None:
     if data.public is not UNSET and data.public.name is None and 0 < rows <= data.public.rows:
         raise ConfigError(f"data.public.rows: {data.name} has {rows} training examples, so {data.public.rows} leave none for the nodes; lower it")
     most = min(filter(None, (rows, data.train_limit)), default=0)
-    if how.kind == "shards" and 0 < most < (shards := _slots(job) * how.shards_per_node):
+    if how.kind == "shards" and 0 < most < (shards := job.stated_slots * how.shards_per_node):
         raise ConfigError(f"data.partition.shards_per_node: {most} training examples cannot be cut into {shards} shards; lower it")
     if job.regression and how.kind in ("dirichlet", "labels"):
         raise ConfigError(f"data.partition.kind: {how.kind} needs classes, but this job is a regression; use iid or shards")
@@ -97,8 +92,8 @@ def _check_data(job: JobFile) -> None:
         raise ConfigError(f"model.classes: {wanted} outputs, but {data.name} has {classes} classes; set it to {classes} or more, or remove the key")
     if how.labels_per_node is not UNSET and how.labels_per_node > classes:
         raise ConfigError(f"data.partition.labels_per_node: {how.labels_per_node}, but {data.name} has {classes} classes; lower it")
-    if how.labels_per_node is not UNSET and rows and data.train_limit is None and 0 < _slots(job) * how.labels_per_node < classes:
-        raise ConfigError(f"data.partition.labels_per_node: {_slots(job)} nodes would not have all {classes} classes of {data.name}; raise it")
+    if how.labels_per_node is not UNSET and rows and data.train_limit is None and 0 < job.stated_slots * how.labels_per_node < classes:
+        raise ConfigError(f"data.partition.labels_per_node: {job.stated_slots} nodes would not have all {classes} classes of {data.name}; raise it")
     if isinstance(data.scale, GivenScale) and not data.views and {len(data.scale.shift), len(data.scale.divide)} - {1, shape[0]}:
         raise ConfigError(f"data.scale: shift and divide need one number, or one for each of the {shape[0]} channels or columns of {data.name}")
 

@@ -1,4 +1,4 @@
-"""Which keys of a checked job have no effect: those that its method names, and those of the sections that all methods share. Pure."""
+"""Which keys of a checked job have no effect: those that its method and its features name, and those of the sections that all methods share. Pure."""
 
 from __future__ import annotations
 
@@ -10,10 +10,9 @@ from msgspec.structs import replace
 from fog_common.config import Document
 from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of, plan_of
-from fog_learning.core.round_settings import OptimizerSettings
-from fog_learning.features.contributions import keeps_first_tree
-from fog_learning.features.differential_privacy import few_nodes_warning
-from fog_learning.job.checks import unread_keys
+from fog_learning.features.basics import unread_keys
+from fog_learning.features.table import FEATURES
+from fog_learning.features.topology import keeps_first_tree
 from fog_learning.job.ineffective_keys import Idle, idle_warnings
 from fog_learning.job.sections import JobFile, Topology, Where, job_spec
 
@@ -26,8 +25,9 @@ def warnings_in(document: Document, job: JobFile, flat: bool = False) -> list[st
     written = document.root
     if written.keys() >= job_spec(job).keys():  # a stored job has all defaults, which nobody has asked for
         written = {"method": job.method, "model": job.model}
-    warnings = idle_warnings(_idle_keys(_as_star(job) if flat else job), written) | _overshooting(job)
-    warnings |= few_nodes_warning(job, job.nodes.count or len(job.nodes.select.names))
+    warnings = idle_warnings(_idle_keys(_as_star(job) if flat else job), written)
+    for feature in FEATURES:
+        warnings.update(feature.warnings(job))
     found = [(tuple(key.split(".")), text) for key, text in warnings.items()]
     return [str(document.error(path, text)) for path, text in sorted(found, key=lambda each: document.line(each[0]) or 0)]
 
@@ -47,19 +47,6 @@ def has_keys_for_heads(job: JobFile) -> bool:
     return bool(warnings_of_tasks(job, {method_of(job).root}))
 
 
-def _overshooting(job: JobFile) -> dict[str, str]:
-    """Dotted key -> warning, if momentum enlarges the steps of stale updates."""
-    plan = plan_of(job)[1]
-    if job.rounds is None or not isinstance(plan, OptimizerSettings) or plan.server_optimizer != "momentum":
-        return {}
-    if (gain := round(job.rounds.server_lr * plan.server_lr / (1 - plan.beta1), 2)) <= 1:
-        return {}
-    return {
-        "method.server_optimizer": f"momentum applies each stale update {gain:g} times over, so the model may overshoot; keep method.server_lr "
-        "below 1 - beta1, e.g. beta1: 0.5 and server_lr: 0.3; see `fogctl docs async`"
-    }
-
-
 def _as_star(job: JobFile) -> JobFile:
     """The job without inner nodes, unless it names some."""
     return replace(job, topology=Topology(layers=[])) if job.topology == Topology() else job
@@ -70,8 +57,6 @@ def _idle_keys(job: JobFile) -> Iterator[Idle]:
     yield from method.idle(job, plan)
     yield from unread_keys(job)
     yield from _of_placement(job, method, plan)
-    if job.valuation and job.valuation.by != "shapley":
-        yield Idle("contributions", ("permutations",), "only by: shapley reads it")
     if job.nodes.select.names:
         yield Idle("nodes.select", ("tier",), "nodes.select.names chooses the nodes, whatever their tier")
     viewed = job.evaluation.where == "federated" and job.data.views and not job.data.local  # each node evaluates on its view of the test part
@@ -79,17 +64,8 @@ def _idle_keys(job: JobFile) -> Iterator[Idle]:
         yield Idle("data", ("test_limit",), f"only evaluation.where: central reads the test part, this is {job.evaluation.where}")
     if not method.learners:
         yield Idle("model", ("send_frozen",), f"method {method.name} always sends frozen parameters")
-    if (part := job.participation) is not None and part.fraction == 1.0 and not part.rule.weighs and not part.grants:
-        yield Idle("participation", ("by",), "with fraction: 1 every node trains in every round", "lower the fraction")
-    if job.compression is not None and job.compression.up == "sign":
-        yield Idle("compression", ("feedback",), "up: sign has no error feedback")
-    elif job.compression is not None:
-        yield Idle("compression", ("step",), "only up: sign reads it")
-    if job.own_models is not None and (to := job.own_models.to or method.own_to) != "result":
-        keys = ("most_mb", "wait_s") if to == "nowhere" else ("most_mb",)
-        yield Idle("own_models", keys, f"with to: {to} the models are not collected", "set to: result")
-    if (schedule := job.train.lr_schedule) is not None and schedule.kind != "step":
-        yield Idle("train.schedule", ("every", "factor"), f"only kind: step reads it, this is {schedule.kind}")
+    for feature in FEATURES:
+        yield from feature.idle(job)
 
 
 def _of_placement(job: JobFile, method: Method, plan: Struct) -> Iterator[Idle]:

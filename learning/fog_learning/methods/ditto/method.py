@@ -95,9 +95,8 @@ SYNCHRONOUS = replace(
     demands=demands,
     own=own,
     summed=TRAIN.name,
-    strategies=True,
     refuses={"learner": "adds a pull towards the shared model to each gradient of a second model, and a Learner does not show its gradients"},
-)
+).with_inferred_support()
 METHOD = with_asynchronous(SYNCHRONOUS, TRAIN, EVALUATE)
 
 

@@ -97,7 +97,7 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError(f"model.precision: {NO_INT8}")
     if wanted is not None and wanted.precision == "int8" and wanted.card and wanted.card.privacy and wanted.card.privacy.data == job.data.name:
         raise ConfigError(f"data.name: the model protects the rows of {job.data.name}, but the ranges of int8 would get no noise; name public rows")
-    if (job.nodes.count or len(job.nodes.select.names)) != 1:
+    if job.stated_slots != 1:
         raise ConfigError("nodes: one node exports a model; set `nodes: {count: 1}`")
 
 

@@ -55,7 +55,6 @@ SYNCHRONOUS = replace(
     shared=star.shared,
     own=star.own,
     summed="train",
-    strategies=True,
     refuses={"learner": "divides a model by its blocks, whereas a Learner does that itself under fedavg, by keeping its head in round.state"},
-)
+).with_inferred_support()
 METHOD = with_asynchronous(SYNCHRONOUS)

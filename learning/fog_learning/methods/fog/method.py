@@ -46,8 +46,8 @@ from fog_learning.core.costs.large import MIXING_COPIES, averaging_copies, train
 from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.core.method import LOSS, RATING, Method, ModelFacts, Role, ledger_of
 from fog_learning.core.op_table import rows
+from fog_learning.features.aggregation import refuse_rule
 from fog_learning.features.train_options import idle_in_one_step
-from fog_learning.job.checks import refuse_rule
 from fog_learning.job.ineffective_keys import Idle, refuse_idle
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fog.aggregator import Aggregator, HeadResidual

@@ -95,7 +95,6 @@ SYNCHRONOUS = replace(
     demands=demands,
     own=own,
     summed=TRAIN.name,
-    strategies=True,
     refuses={"learner": "takes each gradient at weights that another gradient has moved, and a Learner does not show its gradients"},
-)
+).with_inferred_support()
 METHOD = with_asynchronous(SYNCHRONOUS, TRAIN, *rows("adapt"))

@@ -25,7 +25,8 @@ from msgspec import Struct
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.method import LOSS, RATING, Method, Role, ledger_of
-from fog_learning.core.op_table import rows
+from fog_learning.core.op import counted_steps
+from fog_learning.core.op_table import op_at, rows
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.evaluator.remote import ModelRated, RateModel
 from fog_learning.research.centralized.center import Center, SampleSource
@@ -45,6 +46,13 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError("privacy.share_samples: centralized sends the nodes' samples away; that needs `privacy: {share_samples: true}`")
 
 
+SAMPLES = op_at("research.centralized.ops:samples", "other", trial="try_samples")
+TRAIN = op_at(
+    "research.centralized.ops:train_union",
+    "train",
+    flops=lambda work, numbers: 3.0 * work.batch * work.slots * counted_steps(numbers),
+    steps=counted_steps,
+)
 METHOD = Method(
     name="centralized",
     title="Centralised training on all nodes' samples, as a baseline",
@@ -55,7 +63,7 @@ METHOD = Method(
         Role("center", Center, bound="free", stateful=True, insight=True, talks_to=("source",), casts_to=("source",)),
     ),
     messages=(AskSamples, Samples, NoSamples, RateModel, ModelRated),
-    ops=rows("samples", "init", "train_union", "evaluate", "evaluate_local"),
+    ops=(SAMPLES, *rows("init"), TRAIN, *rows("evaluate", "evaluate_local")),
     root="center",
     build=build,
     sections=("data", "train", "evaluation"),
@@ -63,12 +71,10 @@ METHOD = Method(
     check=check,
     demands=demands,
     traffic=traffic,
-    autoencoders=True,
-    side_heads=True,
     refuses={
         "learner": "trains on the samples of all nodes in one place, and a Learner never hands out its samples",
         **dict.fromkeys(("server_optimizer", "strategy", "robust_rule"), "trains one model in one place, so there are no updates to combine"),
         **dict.fromkeys(("sampling", "asynchrony"), "collects the samples once, and no node takes part in its rounds"),
         "compression": "sends samples, which are no change of a common model that a codec could encode",
     },
-)
+).with_inferred_support()

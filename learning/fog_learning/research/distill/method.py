@@ -30,8 +30,8 @@ from fog_common.runtime.machine import Machine, Peer, RoundRecord
 from fog_learning.core.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, role_bytes, value_bytes
 from fog_learning.core.costs.traffic import Count as Traffic
 from fog_learning.core.method import LOSS, RATING, Method, OwnKind, Role
-from fog_learning.core.op import Arguments, Work, combined, counted_steps
-from fog_learning.core.op_table import OPS, Op, rows
+from fog_learning.core.op import Arguments, Op, Work, combined, counted_steps
+from fog_learning.core.op_table import OPS, rows
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.ineffective_keys import Idle, refuse_idle
 from fog_learning.job.sections import Count, JobFile, NotNegative, Positive

@@ -65,7 +65,6 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.costs.cut_codecs import check_cut_codec
 from fog_learning.core.method import AUTO, LOSS, RATING, Method, ModelFacts, Role, Segments, ledger_of
-from fog_learning.core.op_table import Op, rows
 from fog_learning.job.ineffective_keys import Idle
 from fog_learning.job.sections import JobFile
 from fog_learning.models import MODELS, nominal_spec
@@ -88,24 +87,9 @@ from fog_learning.research.fcddt.messages import (
     Step,
     cut_at,
 )
+from fog_learning.research.fcddt.op_table import OPS
 from fog_learning.research.fcddt.trunk import Trunk
 from fog_learning.research.vertical.settings import CUT_MODEL
-
-EVALUATION_OPS = (
-    Op(
-        name="front_evaluate",
-        function="fog_learning.research.fcddt.ops:front_evaluate",
-        family="evaluate",
-        tells="rating",
-        flops=lambda work, numbers: work.segment(0) + work.segment(2),
-    ),
-    Op(
-        name="trunk_evaluate",
-        function="fog_learning.research.fcddt.ops:trunk_evaluate",
-        family="evaluate",
-        flops=lambda work, numbers: work.segment(1),
-    ),
-)
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
@@ -168,25 +152,7 @@ METHOD = Method(
         Role("trunk", Trunk, bound="free", stateful=True, insight=True, talks_to=("front",), casts_to=("front",)),
     ),
     messages=(Step, Go, FrontRows, Features, Heads, Cut, Local, NoStep, Evaluate, HeldRows, HeldOutputs, Evaluated),
-    ops=(
-        *EVALUATION_OPS,
-        *rows(
-            "split_init",
-            "front_forward",
-            "front_head",
-            "front_backward",
-            "front_step",
-            "trunk_step",
-            "trunk_forward",
-            "trunk_backward",
-            "trunk_gradients",
-            "trunk_update",
-            "split_apply",
-            "split_mean",
-            "split_join",
-            "evaluate",
-        ),
-    ),
+    ops=OPS,
     root="trunk",
     build=build,
     sections=("data", "train", "participation", "evaluation"),

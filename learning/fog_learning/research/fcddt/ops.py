@@ -1,4 +1,4 @@
-"""Ops of a model that is cut in front, trunk and perhaps tail, for decomposed training (rows: fog_learning.core.op_table).
+"""Ops of a model that is cut in front, trunk and perhaps tail, for decomposed training (rows: `op_table.py`).
 
 A step of the split model is a step of the whole one on the union batch: the trunk takes all rows in the order of their slots as
 one batch or a few micro-batches, fronts finish the backward with dl/dz, gradients are summed before the optimiser. Only a codec in `wire` rounds.

@@ -109,7 +109,7 @@ def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, MultiTaskPlan)
     if job.evaluation.where == "central":
         raise ConfigError("evaluation.where: method fmtl gives each node a personalised model; use federated or none")
-    if (nodes := job.nodes.count or len(job.nodes.select.names)) > MOST_PAIRED:
+    if (nodes := job.stated_slots) > MOST_PAIRED:
         raise ConfigError(f"nodes: method fmtl relates each pair of nodes, and takes at most {MOST_PAIRED}, not {nodes}; make several jobs")
     if job.train.rounds < 2 * plan.relate_every:
         raise ConfigError(f"method.relate_every: Ω is never learned in fewer than {2 * plan.relate_every} rounds; lower it, or raise train.rounds")

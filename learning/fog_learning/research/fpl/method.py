@@ -13,8 +13,10 @@ from msgspec.structs import replace
 
 from fog_common.compat.backports import Self
 from fog_learning.core.method import LOSS, RATING, Method, Segments
+from fog_learning.core.op_table import op_at
 from fog_learning.research.vertical.costs import demands, joining, traffic
-from fog_learning.research.vertical.settings import MESSAGES, REFUSES, JointSettings, build, check, cut, idle, ops, preflight, roles, shapes
+from fog_learning.research.vertical.op_table import OPS
+from fog_learning.research.vertical.settings import MESSAGES, REFUSES, JointSettings, build, check, cut, idle, preflight, roles, shapes
 
 
 class JunctionLayer(Struct, frozen=True, forbid_unknown_fields=True):
@@ -59,7 +61,7 @@ METHOD = Method(
     plan=Plan,
     roles=roles(),
     messages=MESSAGES,
-    ops=ops("split_mean", "resize_junction"),
+    ops=(*OPS, op_at("research.fcddt.ops:split_mean", "split"), op_at("research.vertical.ops.training:resize_junction", "split")),
     root="junction",
     build=build,
     sections=("data", "train", "evaluation"),

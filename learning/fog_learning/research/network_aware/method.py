@@ -13,9 +13,9 @@ from msgspec.structs import asdict, replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
-from fog_learning.compression.descriptor import checked_auto
 from fog_learning.core.method import LOSS, RATING, Method, Role
 from fog_learning.core.round_settings import StarSettings
+from fog_learning.features.compression import check_compression
 from fog_learning.job.ineffective_keys import Idle, refuse_idle
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.evaluator import descriptor as evaluator
@@ -60,7 +60,7 @@ def planners(job: JobFile, plan: Struct) -> int:
 
 def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, Plan)
-    compression.check_compression(checked_auto(job))
+    check_compression(job)
     star.check(job, plan)
     refuse_idle(plan, "method", ("layers", "prox_mu"), "moved examples train the whole model")
     check_movement(job, plan.rows)
@@ -96,17 +96,15 @@ METHOD = Method(
     messages=(*star.MESSAGES, *MESSAGES, *star.CODED_MESSAGES),
     ops=(*star.OPS, *OPS, *compression.OPS),
     root="server",
-    contacts=True,
     build=build,
     sections=("data", "train", "participation", "stragglers", "aggregation", "evaluation", "compression"),
     rows=("arrive",),
     headline=(RATING, LOSS, COST),
     check=check,
     idle=idle,
-    side_heads=True,
-    strategies=True,
     refuses={
         "learner": "moves single examples between nodes, and a Learner does not show its examples",
         "asynchrony": "plans which node processes an example in which interval, so all nodes must count the same intervals",
+        "anomalies": "trains only on examples with labels",
     },
-)
+).with_inferred_support()

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from fog_common.compat.backports import Self
 from fog_learning.core.method import LOSS, RATING, Method, Segments
 from fog_learning.research.vertical.costs import demands, joining, traffic
-from fog_learning.research.vertical.settings import MESSAGES, REFUSES, JointSettings, build, check, cut, idle, ops, preflight, roles, shapes
+from fog_learning.research.vertical.op_table import OPS
+from fog_learning.research.vertical.settings import MESSAGES, REFUSES, JointSettings, build, check, cut, idle, preflight, roles, shapes
 
 
 class Plan(JointSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -37,7 +38,7 @@ METHOD = Method(
     plan=Plan,
     roles=roles(),
     messages=MESSAGES,
-    ops=ops(),
+    ops=OPS,
     root="junction",
     build=build,
     sections=("data", "train", "evaluation"),

@@ -12,9 +12,7 @@ from fog_common.config import suggest
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.costs.cut_codecs import CutCodec, check_cut_codec
-from fog_learning.core.features import Feature
 from fog_learning.core.method import AUTO, ModelFacts, Role, ledger_of
-from fog_learning.core.op_table import Op, rows
 from fog_learning.job.ineffective_keys import Idle
 from fog_learning.job.sections import BlockName, Count, JobFile, Positive
 from fog_learning.job.views import unequal
@@ -28,7 +26,7 @@ from fog_learning.research.vertical.pace import Pace
 MESSAGES = (Return, AtLabel, Begin, Forward, Backward, Parameters, MeanBranch, StepTrouble)
 
 _ONE_OPTIMIZER = "takes each step with the one optimiser of `train`, and makes no updates of nodes that a server could combine"
-CUT_MODEL: dict[Feature, str] = {
+CUT_MODEL = {
     "learner": "passes activations and gradients between the parts of a model, and a Learner offers only whole rounds of training",
     "server_optimizer": _ONE_OPTIMIZER,
     "strategy": _ONE_OPTIMIZER,
@@ -36,7 +34,7 @@ CUT_MODEL: dict[Feature, str] = {
     "compression": "sends activations and gradients, which are no changes of a common model (method.wire compresses the activations)",
 }
 """Why a method that cuts the model lacks a feature."""
-REFUSES: dict[Feature, str] = {
+REFUSES = {
     **CUT_MODEL,
     "robust_rule": "gets different features from each source, which are no estimates of one value that a rule could compare",
     "sampling": "joins the features of all sources for each example, so that leaving one out changes the model's input and not its sample",
@@ -113,23 +111,6 @@ def roles() -> tuple[Role, ...]:
     )
 
 
-def ops(*more: str) -> tuple[Op, ...]:
-    return rows(
-        "branch_init",
-        "branch_forward",
-        "branch_held",
-        "align",
-        "segment_init",
-        "segment_forward",
-        "segment_loss",
-        "segment_step",
-        "segment_update",
-        "joint_rate",
-        "joint_whole",
-        *more,
-    )
-
-
 def segments(job: JobFile, plan: Struct) -> int:
     """Number of tasks behind the junction."""
     assert isinstance(plan, JointSettings)
@@ -202,7 +183,7 @@ def joint_spec(job: JobFile, plan: JointSettings, spec: ModelSpec) -> JointSpec 
 
     ConfigError if their features cannot be joined.
     """
-    shapes = [seen_shape(job, spec, slot) for slot in range(job.nodes.count or len(job.nodes.select.names))]
+    shapes = [seen_shape(job, spec, slot) for slot in range(job.stated_slots)]
     if plan.start == AUTO or not shapes or None in shapes:
         return None
     first = cut(plan, spec.block_names)[0]

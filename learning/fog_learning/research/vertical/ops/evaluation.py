@@ -1,4 +1,4 @@
-"""The op that evaluates a model over several sources, and tells what each source is worth (rows: fog_learning.core.op_table)."""
+"""The op that evaluates a model over several sources, and tells what each source is worth (rows: `op_table.py`)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Ops of one model over several sources that see the same examples (rows: fog_learning.core.op_table).
+"""Ops of one model over several sources that see the same examples (rows: `op_table.py`).
 
 The first blocks stand once per source (`branch`), their features are joined, and the other blocks stand once, in one or several segments.
 A step is one step of this network as a whole on the batch of the step: each node does its part of the forward and of the backward pass, and

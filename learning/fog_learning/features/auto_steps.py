@@ -1,0 +1,19 @@
+"""A root that chooses the number of local steps for each round: `method.local_steps: auto`. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from fog_learning.features.basics import is_neither_fedavg_nor_fog
+from fog_learning.features.feature import Conflict, Feature
+
+FEATURE: Final = Feature(
+    "method.local_steps: auto",
+    "Automatic local steps",
+    family="steps",
+    rules=(
+        Conflict("method.name", "only the roots of fedavg and fog choose the steps; give a number of steps", is_neither_fedavg_nor_fog),
+        Conflict("rounds", "asynchronous rounds have no common length to measure; give a number of steps"),
+        Conflict("data.arrive", "the steps are then the intervals in which examples arrive; give a number of steps"),
+    ),
+)

@@ -1,0 +1,202 @@
+"""The checks that hold for every job, whatever features it has: of its method, model, data, nodes and evaluation. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from operator import attrgetter
+from typing import Final, get_args
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError
+from fog_learning.core.method import Section
+from fog_learning.core.registry import METHODS, method_of, plan_of
+from fog_learning.features.feature import DEFAULT_JOB, Feature
+from fog_learning.job.ineffective_keys import Idle, refuse_idle
+from fog_learning.job.objectives import OBJECTIVES, Prices
+from fog_learning.job.registered import registered_model
+from fog_learning.job.sections import Evaluation, GivenScale, JobFile, Partition
+from fog_learning.models import check_model, is_own, resolve_model
+
+MOST_KEPT: Final = 10
+"""Models of earlier rounds that a job may keep: the root holds them in memory, and hands them in with the result."""
+OF_DATA: Final = ("loss", "privacy")
+"""Keys of the job file that hold for all methods with a data set."""
+
+# Features without rules of their own, which a method may refuse.
+CUSTOM_MODULE: Final = Feature("model", "Custom module", when=lambda job: is_own(job.model), name="custom_module")
+REGRESSION: Final = Feature("loss", "Regression", when=lambda job: job.regression, name="regression")
+FEDERATED_EVALUATION: Final = Feature(
+    "evaluation.where", "Federated evaluation", when=lambda job: job.evaluation.where == "federated", name="federated_evaluation"
+)
+
+
+def has_known_method(job: JobFile) -> bool:
+    return job.method.get("name") in list(METHODS)  # a list, because the name may be of any type
+
+
+def is_neither_fedavg_nor_fog(job: JobFile) -> bool:
+    return method_of(job).name not in ("fedavg", "fog")
+
+
+def check_sections(job: JobFile) -> None:
+    """Check that the job names a method and a model, and that the keys of `placement`, `data` and `nodes` agree."""
+    if not job.model and job.learner is UNSET:
+        raise ConfigError("key 'model' is missing; name a model (`fogctl models` lists them), or bring your own training code with `learner`")
+    for section in ("method", "model") if job.model else ("method",):
+        table = getattr(job, section)
+        if "name" not in table and not (section == "model" and table.keys() & {"import", "module", "registry"}):
+            raise ConfigError(f"{section}: key 'name' is missing; `fogctl {section}s` lists what there is")
+    if job.model.get("classes") == 1 and not job.regression:
+        raise ConfigError("model.classes: expected at least 2, got 1; a regression needs `loss: mse`")
+    if job.placement is not None and not OBJECTIVES[job.placement.objective].weighs and job.placement.weights != Prices():
+        weighing = " or ".join(name for name, row in OBJECTIVES.items() if row.weighs)
+        raise ConfigError(
+            f"placement.weights: objective {job.placement.objective} does not use weights; set objective: {weighing}, or remove the weights"
+        )
+    if job.data.scale == "per_node" and not job.data.local:
+        raise ConfigError("data.scale: per_node needs nodes that own their data (data.local: true); the parts of one data set have one scale")
+    if job.data.scale == "per_node" and job.data.missing == "mean":
+        raise ConfigError("data.missing: the mean over all nodes does not go with data.scale: per_node; give a number, or set data.missing: drop")
+    if isinstance(job.data.scale, GivenScale) and not (job.data.scale.shift and job.data.scale.divide):
+        raise ConfigError("data.scale: shift and divide each need one number, or one per channel or column")
+    if job.data.local and job.data.partition != Partition():
+        raise ConfigError("data.partition: nodes that own their data (data.local: true) have nothing to partition; remove the section")
+    if job.nodes.select.names and job.nodes.count is not None and job.nodes.count > len(job.nodes.select.names):
+        raise ConfigError(f"nodes.count: {job.nodes.count} nodes wanted, but nodes.select.names lists {len(job.nodes.select.names)}")
+    if job.nodes.select.names and job.nodes.select.labels:
+        raise ConfigError("nodes.select.labels: the nodes are named already; select them either by name or by label")
+    if len(set(job.nodes.select.names)) != len(job.nodes.select.names):
+        raise ConfigError("nodes.select.names: a node is listed twice")
+
+
+def unread_keys(job: JobFile) -> Iterator[Idle]:
+    """Keys that other keys of their section leave without effect. They are refused unless they have their default."""
+    partition, stragglers, evaluation = job.data.partition, job.stragglers, job.evaluation
+    if not job.data.local:
+        yield Idle("data", ("min_rows",), "all nodes have all rows of this data set (data.local: false)")
+    if job.data.columns == "as_written":
+        yield Idle("data", ("features", "ignore", "id"), "data.columns: as_written makes every column but the label a feature")
+    if job.data.features:
+        yield Idle("data", ("ignore",), "data.features names all columns that are used")
+    for kind, key in (("dirichlet", "alpha"), ("shards", "shards_per_node"), ("labels", "labels_per_node")):
+        if partition.kind != kind:
+            yield Idle("data.partition", (key,), f"only kind: {kind} reads it, this is {partition.kind}")
+    if job.train.optimizer == "adam":
+        yield Idle("train", ("momentum",), "adam has built-in momentum; only optimizer: sgd reads it")
+    if evaluation.where != "federated":
+        yield Idle("evaluation", ("holdout",), f"only where: federated reads it, this is {evaluation.where}")
+    if evaluation.where != "central":
+        yield Idle("evaluation", ("by",), f"only where: central reads it, this is {evaluation.where}")
+    if evaluation.by == "root" and (evaluation.where != "federated" or job.rounds is None):
+        yield Idle("evaluation", ("wait_s",), "only by: data_node reads it, and where: federated in asynchronous rounds")
+    if evaluation.where == "none":
+        yield Idle("evaluation", ("every", "keep_best", "keep_every"), "nothing is evaluated with where: none")
+    if stragglers.late == "drop":
+        yield Idle("stragglers", ("staleness", "late_rounds"), "late updates are dropped; only late: accept reads it")
+    if stragglers.quorum >= 1.0:
+        yield Idle("stragglers", ("mad_factor", "grace_s"), "the adaptive deadline needs a quorum below 1")
+
+
+def check_unread_keys(job: JobFile) -> None:
+    for idle in unread_keys(job):
+        refuse_idle(attrgetter(idle.section)(job), idle.section, idle.keys, idle.why)
+    if job.data.partition.kind == "labels" and job.data.partition.labels_per_node is UNSET:
+        raise ConfigError("data.partition: kind: labels needs labels_per_node, the number of labels of each node")
+    if job.evaluation.by != "root" and job.data.local:
+        raise ConfigError("evaluation.by: with data.local a node would evaluate on its own data only; set `evaluation: {where: federated}`")
+
+
+def check_limits(job: JobFile) -> None:
+    _check_kept(job.evaluation, job.train.rounds)
+    slots, limit = job.stated_slots, job.data.train_limit
+    if not (job.data.local or job.data.views) and limit is not None and slots > limit:
+        raise ConfigError(f"data.train_limit: {limit} examples cannot be divided over {slots} nodes; raise it or lower nodes.count")
+
+
+def _check_kept(evaluation: Evaluation, rounds: int) -> None:
+    step = evaluation.keep_every
+    if step is None:
+        return
+    if step % evaluation.every:
+        raise ConfigError(
+            f"evaluation.keep_every: only evaluated rounds are kept: expected a multiple of evaluation.every ({evaluation.every}), got {step}"
+        )
+    if (rounds - 1) // step > MOST_KEPT:
+        least = (rounds - 1) // (MOST_KEPT + 1) + 1
+        least += -least % evaluation.every
+        raise ConfigError(
+            f"evaluation.keep_every: {step} keeps {(rounds - 1) // step} models of {rounds} rounds, but the limit is {MOST_KEPT}; "
+            f"set it to {least} or more"
+        )
+
+
+def check_named_model(job: JobFile) -> None:
+    if job.learner is UNSET and registered_model(job) is None:
+        check_model(job.model)
+
+
+def check_model_source(job: JobFile) -> None:
+    method, _ = plan_of(job)  # a wrong key of the section `method` is the first error of its step
+    if (method.serves or method.registered) == ("registry" in job.model):
+        return
+    if "registry" in job.model:
+        raise ConfigError(f"model.registry: method {method.name} trains a new model; set `model: {{name: …}}`, see `fogctl models`")
+    raise ConfigError(f"model: method {method.name} takes a trained model; set `model: {{registry: NAME}}`, see `fogctl model list`")
+
+
+def check_unread_sections(job: JobFile) -> None:
+    """ConfigError if a section that the method does not read differs from its default, because it would have no effect."""
+    method = method_of(job)
+    for section in (*get_args(Section), *(() if method.reads_data else OF_DATA), *(("seed",) if method.serves else ())):
+        if section not in method.sections and getattr(job, section) != getattr(DEFAULT_JOB, section):
+            raise ConfigError(f"{section}: method {method.name} does not read this section; remove it")
+    if job.models is not None and not method.models_differ:
+        raise ConfigError(f"models: method {method.name} needs the same model on all nodes; remove the section")
+    if method.serves and job.nodes.device == "cuda":
+        raise ConfigError(f"nodes.device: method {method.name} computes on the CPU; remove the key")
+    if job.evaluation.by != "root" and not any(role.rates for role in method.roles):
+        raise ConfigError(f"evaluation.by: method {method.name} evaluates only at its root; remove the key")
+    for key in ("arrive", "shared", "public"):
+        if getattr(job.data, key) and key not in method.rows:
+            raise ConfigError(f"data.{key}: method {method.name} does not read this key; remove it")
+
+
+def check_by_method(job: JobFile) -> None:
+    method, plan = plan_of(job)
+    method.check(job, plan)
+
+
+def with_shape(job: JobFile) -> JobFile:
+    """The job whose model says its input shape and outputs, if no data set does."""
+    method, plan = plan_of(job)
+    if method.reads_data or "registry" in job.model:
+        return job
+    shape = method.shape(job, plan)
+    if shape is None and not {"input_shape", "classes"} <= set(job.model):
+        raise ConfigError(f"model: method {method.name} cannot work out the sizes of this job's model; set model.input_shape and model.classes")
+    sizes = {} if shape is None else {"input_shape": list(shape[0]), "classes": shape[1]}
+    for key, needed in sizes.items():
+        said = job.model.get(key, needed)
+        if (said := list(said) if isinstance(said, tuple) else said) != needed:
+            raise ConfigError(f"model.{key}: {said}, but the section `method` needs {needed}; remove the key")
+    model = job.model | sizes
+    try:
+        resolve_model(model, None, None)
+    except ConfigError as error:
+        raise ConfigError(f"model: {error}") from None
+    return replace(job, model=model)
+
+
+def with_count(job: JobFile) -> JobFile:
+    """The job with as many slots as its method needs."""
+    method, plan = plan_of(job)
+    slots, nodes = method.slots(job, plan), job.nodes
+    if slots is None or job.stated_slots == slots:
+        return job
+    if nodes.count is not None:
+        raise ConfigError(f"nodes.count: {nodes.count} nodes wanted, but the section `method` needs {slots}; remove the key")
+    if 0 < len(nodes.select.names) < slots:
+        raise ConfigError(f"nodes.select.names: {len(nodes.select.names)} nodes are listed, but the section `method` needs {slots}; name more")
+    return replace(job, nodes=replace(nodes, count=slots))

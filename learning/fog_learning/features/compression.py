@@ -1,0 +1,127 @@
+"""Compressed updates and models: the section `compression`. These rules hold where a root averages coded updates. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError
+from fog_learning.features.aggregation import ROBUST_RULE
+from fog_learning.features.feature import AT_SETTING, Conflict, Feature, check_step, has
+from fog_learning.job.compression_scheme import Scheme
+from fog_learning.job.ineffective_keys import Idle, refuse_idle
+from fog_learning.job.sections import JobFile
+
+
+def _schemes(job: JobFile) -> tuple[Scheme, Scheme]:
+    """The codecs (up, down) of a job that has passed AUTO."""
+    assert job.compression is not None
+    up, down = job.compression.up_scheme, job.compression.down_scheme
+    assert up is not None and down is not None
+    return up, down
+
+
+def _check_auto(job: JobFile) -> None:
+    assert job.compression is not None
+    section = job.compression
+    if section.up != "auto":
+        raise ConfigError("compression.down: auto follows the choice for the updates; set up: auto, or name a codec")
+    if section.down in ("union", "sign"):
+        raise ConfigError(f"compression.down: {section.down} fits only one kind of update, and up: auto chooses several; remove the key")
+    if not section.feedback:
+        raise ConfigError("compression.feedback: up: auto chooses codecs that need error feedback; remove the key")
+
+
+def _with_first_codec(job: JobFile) -> JobFile:
+    """The job with the first codec that `auto` tries, so that the rules of named codecs apply."""
+    assert job.compression is not None
+    return replace(job, compression=replace(job.compression, up="none", down=None if job.compression.down == "auto" else job.compression.down))
+
+
+AUTO: Final = Feature(
+    "compression.up: auto",
+    "Automatic codec",
+    when=lambda job: job.compression and "auto" in (job.compression.up, job.compression.down),
+    wording=AT_SETTING,
+    rules=(
+        _check_auto,
+        Conflict(
+            "evaluation.where: federated",
+            "with up: auto nodes hold different models; use central, or name a codec for compression.down",
+            lambda job: job.compression and job.compression.down_scheme is None and job.evaluation.where == "federated",
+        ),
+        _with_first_codec,
+    ),
+)
+
+
+def _incomparable(job: JobFile) -> dict[str, str]:
+    up, rule = _schemes(job)[0], job.averaging.rule
+    if up.dense or rule in ("mean", "each", "clipped"):
+        return {}
+    return {"compression.up": f"{rule} compares updates value by value, which {up.codec} does not preserve; use none, float16 or quantize"}
+
+
+def _check_rounding(job: JobFile) -> None:
+    up, down = _schemes(job)
+    if up.stochastic and up.amount < 4 and has(job, "compression.feedback"):
+        raise ConfigError("compression.up: stochastic rounding below 4 bits makes the residual grow; set rounding: nearest, or feedback: false")
+    if down.stochastic and down.amount < 4:
+        raise ConfigError("compression.down: stochastic rounding below 4 bits makes the model's error grow; set down: {quantize: BITS}")
+
+
+def _check_directions(job: JobFile) -> None:
+    assert job.compression is not None
+    up, down = _schemes(job)
+    if up.codec == "tcs" and down.codec == "none":
+        raise ConfigError("compression.down: tcs takes its positions from the last compressed change; set down: union")
+    if down.codec == "union" and (up.codec not in ("topk", "ternary", "tcs")):
+        raise ConfigError(f"compression.down: union needs sparse updates (topk, ternary, tcs), these are {up.codec}; name another codec")
+    if up.codec != "sign":
+        refuse_idle(job.compression, "compression", ("step",), f"only up: sign reads it, this is {up.codec}")
+        if down.codec == "sign":
+            raise ConfigError("compression.down: sign is the result of a vote and needs up: sign; for one bit per value, use {quantize: 1}")
+    elif down.codec != "sign":
+        raise ConfigError(f"compression.down: the result of a vote has one bit per value, this is {down.codec}; remove the key")
+
+
+def _idle(job: JobFile) -> Iterator[Idle]:
+    if has(job, "compression.up: sign"):
+        yield Idle("compression", ("feedback",), "up: sign has no error feedback")
+    else:
+        yield Idle("compression", ("step",), "only up: sign reads it")
+
+
+FEATURE: Final = Feature(
+    "compression",
+    "Compression",
+    name="compression",
+    wording=AT_SETTING,
+    idle=_idle,
+    rules=(
+        Conflict("aggregation", "rules that compare updates value by value need the codec none, float16 or quantize", details=_incomparable),
+        _check_rounding,
+        Conflict(
+            "stragglers.late: accept",
+            "an update by tcs can be read only in its own round; set late: drop, or up: {ternary: FRACTION}",
+            lambda job: job.stragglers.late == "accept" and _schemes(job)[0].codec == "tcs",
+        ),
+        _check_directions,
+    ),
+)
+SIGN: Final = Feature(
+    "compression.up: sign",
+    FEATURE.title,
+    wording=AT_SETTING,
+    rules=(
+        Conflict("aggregation", "up: sign has its own rule, the majority, in place of $rule; remove the key", ROBUST_RULE.is_asked),
+        Conflict("stragglers.late: accept", "up: sign counts the votes of one round; set late: drop"),
+    ),
+)
+
+
+def check_compression(job: JobFile) -> None:
+    """Check the section `compression`, for the `Method.check` of a method whose root averages coded updates."""
+    check_step(job, (AUTO, FEATURE, SIGN))

@@ -1,0 +1,28 @@
+"""Side heads that let easy examples leave a model early: `model.exits`. `fog_learning.models.exits` reads their keys. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from fog_learning.core.registry import method_of
+from fog_learning.features.feature import AT_FEATURE, Conflict, Feature
+from fog_learning.features.personalisation import keeps_blocks
+
+FEATURE: Final = Feature(
+    "model.exits",
+    "Early exit",
+    wording=AT_FEATURE,
+    rules=(
+        Conflict(
+            "method.name",
+            "method $method trains no side heads; remove the key, or choose one that does not cut the model",
+            lambda job: not method_of(job).side_heads,
+        ),
+        Conflict(
+            "method.layers",
+            "each node keeps some blocks to itself in this job, so no model could be served; share all blocks, or remove the key",
+            keeps_blocks,
+        ),
+        Conflict("loss: mse", "early exit needs class probabilities, but `loss: mse` is for regression; remove the key"),
+    ),
+)

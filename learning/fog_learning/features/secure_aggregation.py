@@ -1,0 +1,56 @@
+"""Masked updates, of which a server or cluster head learns only the sum: `privacy.secure_aggregation`. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from fog_learning.core.registry import method_of
+from fog_learning.features.feature import Conflict, Feature
+from fog_learning.features.participation import in_a_round
+from fog_learning.features.privacy import REVEAL_A_NODE, SINGLE_OUT_AN_UPDATE
+from fog_learning.job.privacy import SMALLEST_GROUP
+from fog_learning.job.sections import JobFile
+
+
+def too_few_for_a_group(job: JobFile, nodes: int) -> str | None:
+    """Return why a job with secure aggregation cannot run on so many nodes with data; None if it can."""
+    if (count := in_a_round(job, nodes)) >= SMALLEST_GROUP:
+        return None
+    remedy = "use more nodes" if nodes < SMALLEST_GROUP else "raise `participation`"
+    return f"a sum hides its updates only among {SMALLEST_GROUP} nodes or more, and a round has {count}; {remedy}"
+
+
+def _too_few(job: JobFile) -> dict[str, str]:
+    reason = too_few_for_a_group(job, job.stated_slots or 10**9)
+    return {"nodes" if 0 < job.stated_slots < SMALLEST_GROUP else "participation": reason} if reason else {}
+
+
+def _is_star(job: JobFile) -> bool:
+    """Whether the masked updates go to the root. Above cluster heads, which unmask the sums, any rule and codec works."""
+    return "topology" not in method_of(job).sections or job.given_topology.layers == []
+
+
+FEATURE: Final = Feature(
+    "privacy.secure_aggregation",
+    "Secure aggregation",
+    family="privacy",
+    rules=(
+        Conflict("method.name", "the nodes of $method need more than a sum of updates; use fedavg or fog", lambda job: not method_of(job).secure),
+        Conflict("privacy.dp.unit: node", "the server must see each update to clip it; set unit: row"),
+        Conflict("contributions", "valuing a node needs its single update, which the sum hides; remove one of the two"),
+        Conflict("topology: auto", "the links that nodes announce would decide who shares a sum; give `layers` or `parents`, or remove the key"),
+        Conflict(
+            "aggregation",
+            "$rule needs each single update; use mean, or fog with cluster heads",
+            lambda job: _is_star(job) and job.averaging.rule != "mean",
+        ),
+        Conflict(
+            "compression.up",
+            "masked updates cannot be compressed; compress only `down`",
+            lambda job: _is_star(job) and job.compression and job.compression.up != "none",
+        ),
+        Conflict("nodes", f"a sum hides its updates only among {SMALLEST_GROUP} nodes or more in a round", details=_too_few),
+        *SINGLE_OUT_AN_UPDATE,
+        *REVEAL_A_NODE,
+    ),
+)

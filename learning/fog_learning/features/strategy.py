@@ -1,0 +1,80 @@
+"""How the root makes the next model: a user's own `strategy`, or `method.server_optimizer`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError
+from fog_learning.core.registry import METHODS, method_of
+from fog_learning.core.round_settings import OptimizerSettings
+from fog_learning.features.feature import AT_FEATURE, AT_SETTING, Conflict, Feature, check_step
+from fog_learning.features.learner import project_folder
+from fog_learning.job.ineffective_keys import refuse_idle
+from fog_learning.job.sections import JobFile
+
+
+def _check_code_and_method(job: JobFile) -> None:
+    assert job.strategy is not UNSET
+    if bool(job.strategy.factory) == bool(job.strategy.name):
+        raise ConfigError('strategy: give exactly one of `import: "module:Strategy"` and `name: ENTRY_POINT`')
+    if job.strategy.name and (job.strategy.project or job.strategy.shipped):
+        raise ConfigError("strategy.project: strategy.name is that of an installed package, so no folder is sent; remove the key, or use `import`")
+    method = method_of(job)
+    if not method.strategies:
+        able = ", ".join(name for name in METHODS if METHODS[name].strategies)
+        raise ConfigError(f"strategy: method {method.name} does not run a Strategy; remove the section, or choose one of {able}")
+
+
+def _with_project(job: JobFile, folder: Path) -> JobFile:
+    if (strategy := job.strategy) is UNSET or not strategy.factory:
+        return job
+    return replace(job, strategy=replace(strategy, project=project_folder("strategy", strategy.factory, strategy.project, folder)))
+
+
+def _has_optimizer(job: JobFile) -> bool:
+    return bool(job.method.get("server_optimizer", "none") != "none")
+
+
+def _with_codecs(what: str) -> tuple[Conflict, ...]:
+    union = f"{what} also changes weights that no update touches, so union saves little; name another codec"
+    return (
+        Conflict("compression.up: sign", "compression.up: sign moves each weight by compression.step; remove one of the two", wording=AT_FEATURE),
+        Conflict("compression.down: union", union, wording=AT_SETTING),
+    )
+
+
+FEATURE: Final = Feature(
+    "strategy",
+    "Own strategy",
+    name="strategy",
+    wording=AT_SETTING,
+    locate=_with_project,
+    rules=(
+        _check_code_and_method,
+        Conflict(
+            "method.server_optimizer",
+            "the section `strategy` also defines the server's step; remove the key, and call foglearn.FedAdam or its like from your Strategy",
+            _has_optimizer,
+        ),
+    ),
+)
+WITH_COMPRESSION: Final = Feature("strategy", FEATURE.title, rules=_with_codecs("a strategy"))
+SERVER_OPTIMIZER: Final = Feature(
+    "method.server_optimizer", "Server optimiser", when=_has_optimizer, name="server_optimizer", rules=_with_codecs("a server_optimizer")
+)
+
+
+def check_server_step(job: JobFile, plan: OptimizerSettings) -> None:
+    """Check the job's strategy or server optimiser, for the `Method.check` of a method whose root has them."""
+    if job.averaging.rule == "each" and job.strategy is UNSET:
+        raise ConfigError(
+            "aggregation: each keeps every update for the job's `strategy`, and this job has none; use mean, which gives the same model"
+        )
+    # A plug-in's plan may have another default than none.
+    check_step(replace(job, method=job.method | {"server_optimizer": plan.server_optimizer}), (WITH_COMPRESSION, SERVER_OPTIMIZER))
+    for unread in plan.idle_optimizer_keys():
+        refuse_idle(plan, "method", unread.keys, unread.why)
