@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Final
-
-from msgspec import UNSET, Struct, UnsetType, field
+from msgspec import UNSET, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.compat.backports import Self
@@ -19,92 +16,34 @@ from fog_common.runtime.machine import (
     Measure,
     Nearby,
     Numbers,
-    OpNumbers,
     Peer,
     Ran,
     Ref,
     Regrouped,
     Rewound,
-    Run,
     Save,
     Send,
     Started,
-    Tag,
     Waiting,
     Woke,
 )
 from fog_common.wire.control.slots import Slots
-from fog_learning.compression.channel import CompressedClientChannel
-from fog_learning.compression.descriptor import seed_of
-from fog_learning.compression.follower import Follower
-from fog_learning.compression.held import HeldModel
-from fog_learning.compression.messages import Receipt, Stamp
+from fog_learning.compression.messages import Stamp
+from fog_learning.methods.fog.aggregator_channel import PLAIN_AGGREGATOR, AggregatorChannel, CompressedAggregatorChannel, HeadResidual
 from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.protocols.rounds.alarm import Alarm
 from fog_learning.protocols.rounds.local_steps import TRAINING_S
 from fog_learning.protocols.tree.calling import Cohort
-from fog_learning.protocols.tree.compressed import CompressedMember, Downlink, base_of
+from fog_learning.protocols.tree.compressed import CompressedMemberChannel
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.member import ClusterMember
-from fog_learning.protocols.tree.messages import BOUND, Agreed, Call, Contribution, Lacking, Lagging, NoContribution, Ready, Settled, Stuck, Unserved
-
-KEPT: Final = 2
-"""Residuals that a head keeps of aggregates that have counted, and as many of others; a root that falls back needs the older ones."""
-
-
-class KeptResidual(Struct, frozen=True):
-    """The residual behind one aggregate."""
-
-    round: int
-    stamp: Stamp
-    rest: Ref
-    examples: int
-
-
-class HeadResidual(Struct):
-    """Error feedback at a head (ADR 41), which goes on from the residual behind its last aggregate that has counted.
-
-    Any later one is undone as a whole, because the members take their own updates back. The residual stands for as many examples as its aggregate.
-    """
-
-    learner: bool
-    """The job has a Learner, which does not run here: the first model comes whole from the parent."""
-    carried: list[KeptResidual] = field(default_factory=list)
-    start: KeptResidual | None = None
-    """Of the open round; None: zeros."""
-    aggregate: Agreed | None = None
-    """The cluster's result, while it is being encoded."""
-
-    def open(self, receipt: Receipt | None) -> None:
-        counted = receipt.counted[-KEPT:] if receipt is not None else ()
-        marks = {(each.round, each.stamp.mark): each for each in self.carried}
-        self.start = marks.get(counted[-1]) if counted else None
-        others = [each for mark, each in marks.items() if mark not in counted]
-        self.carried = [
-            *(marks[mark] for mark in counted if mark in marks),
-            *[each for each in others if not counted or each.round > counted[-1][0]][-KEPT:],
-        ]
-
-    def encode(self, aggregate: Agreed, base: HeldModel, channel: CompressedClientChannel, number: int, tag: Tag) -> Run:
-        """Return the op that codes the way from `base` to the cluster's weights; `encoded` takes the outputs."""
-        self.aggregate, refs, seed = aggregate, {"weights": aggregate.weights, **base.inputs}, seed_of(channel.seed, channel.slot, number)
-        numbers: OpNumbers = {"scheme": str(channel.up), "seed": seed, "feedback": int(channel.residual.feedback), "base": base.digest}
-        if self.start is None:
-            return Run("code_update", refs, tag, numbers)
-        return Run("code_update", {**refs, "rest": self.start.rest}, tag, {**numbers, "scale": self.start.examples / aggregate.examples})
-
-    def encoded(self, number: int, refs: Mapping[str, Ref], numbers: Numbers) -> tuple[Agreed, Stamp]:
-        """Return the aggregate with its coded change in place of weights, and its stamp."""
-        aggregate, self.aggregate = self.aggregate, None
-        assert aggregate is not None
-        stamp = Stamp(int(numbers["mark"]), number if self.start is None else self.start.stamp.life, numbers["left"])
-        if "rest" in refs:
-            self.carried.append(KeptResidual(number, stamp, refs["rest"], aggregate.examples))
-        return replace(aggregate, weights=refs["coded"]), stamp
+from fog_learning.protocols.tree.messages import BOUND, Agreed, Call, Lacking, NoContribution, Said
 
 
 class Aggregator(Alarm, kw_only=True):
+    """The head of one cluster and a member of its parent's. For each call it runs `period` rounds with its members, and answers with their mean."""
+
     plan: Plan
     blocks: Blocks
     me: str
@@ -128,24 +67,32 @@ class Aggregator(Alarm, kw_only=True):
     """The parent knows that the cluster is empty."""
     saved: int = 0
     since: float = 0.0
-    compressed: CompressedMember | UnsetType = field(default=UNSET, name="coding")
-    """For the link above; the head has the links below."""
+    compressed: CompressedMemberChannel | UnsetType = field(default=UNSET, name="coding")
+    """With `residual`, the state of `channel`."""
     evaluation: EvaluationSums | UnsetType = UNSET
     """Of the parent's weights, which only the first in-block round evaluates."""
     residual: HeadResidual | UnsetType = UNSET
     sums: Numbers | UnsetType = UNSET
     """The numbers that add up over the in-block rounds."""
 
-    def react(self, event: Event, now: float) -> list[Command]:
-        return self.head.around(lambda: self._react(event, now), event, self._downlink)
+    @property
+    def channel(self) -> AggregatorChannel:
+        return CompressedAggregatorChannel(self.compressed, self.residual, self.head) if self.compressed and self.residual else PLAIN_AGGREGATOR
 
-    def _downlink(self, name: str) -> Downlink:
-        below = self.head.intake.compressed
-        assert self.compressed and below and below.base is not None
-        call = self.compressed.call
-        return Downlink(below.base, self.compressed.channel.follower.log, call.up if call else None)
+    def react(self, event: Event, now: float) -> list[Command]:
+        self.head.saves_as(self.saved + 1)
+        match self.channel.receive(event, self.member, now):
+            case Call() as call:
+                return [*self.member.called(call), *self._called(call, now)]
+            case list() as commands:
+                return commands
+        commands = self._react(event, now)
+        self.saved = max([self.saved, *(command.label for command in commands if isinstance(command, Save))])  # the head may have saved
+        return commands
 
     def _react(self, event: Event, now: float) -> list[Command]:
+        if self.head.channel.concerns(event):
+            return self._after(self.head.handle(event, now), now)
         if isinstance(event, Joined):
             self.head.intake.places.meet(event.peer, event.peer.parent == self.me)
         match event:
@@ -154,8 +101,6 @@ class Aggregator(Alarm, kw_only=True):
                 self.head.meet(roster, self._mine(roster))
                 return []
             case Rewound(_, roster):
-                if self.compressed:
-                    self.compressed.renew()
                 self.member.meet(peer for peer in roster if peer.task == self.me)
                 return self._after(self.head.renew(roster, self._mine(roster), now), now)
             case Regrouped(tree, tasks) if self.member.regroup(tree, (peer for peer in tasks if peer.task == self.me)):
@@ -166,27 +111,18 @@ class Aggregator(Alarm, kw_only=True):
                 self.head.on_the_move()
             case Joined(peer) if peer.parent == self.me:
                 return self._after(self.head.joined(peer, now), now)
+            case Joined():
+                return self.head.handle(event, now)
             case Left(peer, False) if peer.parent == self.me:  # in order: Joined comes with its new instance
-                return self._after(self.head.on_left(peer, now), now)
-            case Delivered(sender, Lacking() | Unserved() | Ready() | Contribution() | NoContribution() | Settled() | Stuck() as said):
+                return self._after(self.head.left(peer, now), now)
+            case Delivered(sender, said) if isinstance(said, Said):
                 return self._after(self.head.hear(sender, said, now), now)
-            case Delivered(_, Lagging()):
-                return []
             case Delivered(sender, said) if not self.member.obeys(sender, said):
                 return [Measure("updates", 1, "bad")]
-            case _ if self.compressed and self.compressed.concerns(event):
-                commands, followed = self.compressed.step(event, now)
-                return commands if followed is None else [*self.member.called(followed), *self._called(followed, now)]
-            case Delivered(_, Call(model=UnsetType()) as call) if not self.head.intake.compressed:
-                return [*self.member.called(call), *self._called(call, now)]
             case Delivered(sender, said):
                 return self.member.hear(sender, said, now)
-            case Ran(("encoded", opening), refs, numbers) if opening == self.head.opening and self.residual and self.doing:
-                agreed, stamp = self.residual.encoded(self.doing.number, refs, numbers)
-                if self.compressed and (called_at := self.compressed.channel.called_at) is not None:
-                    agreed = replace(agreed, numbers={**agreed.numbers, "busy_s": now - called_at})
-                below = self.head.intake.compressed
-                return self._give(self.doing, agreed, {**(below.counted(self.head.answers) if below else {}), self.me: stamp}, now)
+            case Ran(("encoded", opening)) if opening == self.head.opening and self.doing:
+                return self._give(self.doing, *self.channel.encoded(self.doing, event, now), now)
             case Failed(("encoded", opening), why) if opening == self.head.opening:
                 self.head.failed = f"compressing its aggregate failed: {why}"
                 return self._after([], now)
@@ -199,13 +135,11 @@ class Aggregator(Alarm, kw_only=True):
         return []
 
     def copied(self) -> Self | None:
-        """In a compressed cluster: without models and residuals. The parent sends the model again, and the root names the loss."""
-        if not self.compressed or not self.residual or not self.member.stamps:
+        """Leave the models out after an encoded update, unless the head needs the round's weights for a masked sum."""
+        lean = self.channel.copied() if self.member.stamps and not self.head.channel.collecting else None
+        if lean is None:
             return None
-        channel, learner = self.compressed.channel, self.residual.learner
-        channel = replace(channel, follower=Follower(channel.follower.remembers, channel.follower.relays), started=learner)
-        member = replace(self.member, call=None)
-        return replace(self, head=self.head.copied(), member=member, compressed=CompressedMember(channel), residual=HeadResidual(learner))
+        return replace(self, head=self.head.copied(), member=replace(self.member, call=None), compressed=lean[0], residual=lean[1])
 
     def times(self) -> tuple[float | None, ...]:
         return (self.member.stuck_at, self.head.wakes_at())
@@ -232,7 +166,7 @@ class Aggregator(Alarm, kw_only=True):
                 return self.member.elsewhere(call)
             case "again":
                 self.newest, self.doing = call.number, None
-                return self.member.give_again(call)
+                return self.member.answer(call)
             case "adopt":
                 self.doing, self.deserted = call, False
                 return self._after(self.head.called_anew(call.line), now)
@@ -242,10 +176,7 @@ class Aggregator(Alarm, kw_only=True):
                     self.newest = min(self.newest, call.number - 1)  # the answer is the same call
                     return [Send(call.head, Lacking(call.number, call.line), keep=call.root)]
                 self.doing, self.newest, self.block, self.counts, self.deserted = call, call.number, 0, {}, False
-                if self.compressed and self.residual and (base := base_of(call)) is not None:
-                    self.residual.open(self.compressed.receipts.get(self.me))
-                    if self.head.intake.compressed:
-                        self.head.intake.compressed.open(base, self.compressed.receipts)
+                self.channel.open(call)
                 return self._after(self._open(call.weights, now), now)
         return []
 
@@ -261,13 +192,12 @@ class Aggregator(Alarm, kw_only=True):
         return call.whole or self.basis == newest
 
     def _open(self, weights: Ref, now: float) -> list[Command]:
-        call, root = self.doing, self.doing.root if self.doing else 0
-        assert call is not None
+        assert self.doing is not None
+        call, root = self.doing, self.doing.root
         number = (call.number - 1) * self.period + self.block + 1
         whole = self.blocks.is_whole(root) if self.block else call.whole
-        cohort = Cohort.of(1.0 if call.evaluate == "only" else self.plan.clusters, call.chosen, self.head.intake.places).weighed(
-            call.gains, self.head.children
-        )
+        fraction = 1.0 if call.evaluate == "only" else self.plan.clusters
+        cohort = Cohort.of(fraction, call.chosen, self.head.intake.places).weighed(call.gains, self.head.children)
         evaluate = UNSET if self.block else call.evaluate
         self.head.calling.steps = call.steps
         return self.head.open(number, root, call.line, weights, now, cohort, whole, self.base, self.blocks.without(root), evaluate)
@@ -291,7 +221,8 @@ class Aggregator(Alarm, kw_only=True):
             self.evaluation, self.sums = self.head.evaluation(), UNSET
         if call.evaluate == "only":  # no checkpoint: a new instance is called again
             self.doing, self.since, self.member.showings, self.member.evaluation = None, now, UNSET, self.evaluation
-            return [*commands, *self.member.give(call, call.weights, agreed.examples, agreed.slots, {})]
+            self.member.hold(call, call.weights, agreed.examples, agreed.slots, {})
+            return [*commands, *self.member.answer(call)]
         self.block += 1
         self.counts = dict(sorted({**self.counts, **agreed.counts}.items()))
         numbers = agreed.numbers | {name: value + agreed.numbers.get(name, 0.0) for name, value in (self.sums or {}).items()}
@@ -301,8 +232,8 @@ class Aggregator(Alarm, kw_only=True):
             return [*commands, *self._after(self._open(agreed.weights, now), now)]
         if self.plan.has_blocks:  # the weight counts all in-block rounds, not the last alone
             agreed = replace(agreed, examples=sum(self.counts.values()), slots=Slots.of(*self.counts))
-        if self.compressed and self.residual and (base := base_of(call)) is not None:
-            return [*commands, self.residual.encode(agreed, base, self.compressed.channel, call.number, ("encoded", self.head.opening))]
+        if encoding := self.channel.encode(call, agreed, ("encoded", self.head.opening)):
+            return [*commands, encoding]
         return [*commands, *self._give(call, agreed, UNSET, now)]
 
     def _give(self, call: Call, agreed: Agreed, stamps: dict[str, Stamp] | UnsetType, now: float) -> list[Command]:
@@ -311,4 +242,5 @@ class Aggregator(Alarm, kw_only=True):
         counts = tuple(self.counts.values()) if self.plan.has_blocks else ()
         self.member.showings, self.member.stamps = self.head.intake.shown(agreed.slots), stamps
         self.member.evaluation = self.evaluation
-        return [Save(self.saved), *self.member.give(call, agreed.weights, agreed.examples, agreed.slots, agreed.numbers, counts)]
+        self.member.hold(call, agreed.weights, agreed.examples, agreed.slots, agreed.numbers, counts)
+        return [Save(self.saved), *self.member.answer(call)]

@@ -48,13 +48,16 @@ from fog_learning.core.method import LOSS, RATING, Method, ModelFacts, Role, led
 from fog_learning.core.op_table import rows
 from fog_learning.features.aggregation import refuse_rule
 from fog_learning.features.train_options import idle_in_one_step
+from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.ineffective_keys import Idle, refuse_idle
+from fog_learning.job.privacy import SMALLEST_GROUP
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.fog.aggregator import Aggregator, HeadResidual
+from fog_learning.methods.fog.aggregator import Aggregator
+from fog_learning.methods.fog.aggregator_channel import HeadResidual
 from fog_learning.methods.fog.asynchronous.descriptor import asynchronous
 from fog_learning.methods.fog.plan import Blocks, Plan
-from fog_learning.methods.fog.root import Root, Senders
-from fog_learning.methods.fog.secure import SecureAggregator, SecureLeaf, SecureRoot, check_secure, secured
+from fog_learning.methods.fog.root import Root
+from fog_learning.methods.fog.root_channel import Senders
 from fog_learning.methods.fog.trainer import Leaf
 from fog_learning.models import MODELS, ModelSpec, nominal_spec
 from fog_learning.protocols.evaluator import descriptor as evaluator
@@ -73,65 +76,86 @@ from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.local_steps import StepChooser
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.strikes import Strikes
+from fog_learning.protocols.secure.channel import SecureClientChannel, SecureServerChannel
 from fog_learning.protocols.secure.descriptor import secure_variant
 from fog_learning.protocols.tree.agreement import Agreement
 from fog_learning.protocols.tree.calling import Calling
-from fog_learning.protocols.tree.compressed import CompressedHead, CompressedMember
+from fog_learning.protocols.tree.compressed import CompressedHeadChannel, CompressedMemberChannel
 from fog_learning.protocols.tree.head import Awaited, ClusterHead
 from fog_learning.protocols.tree.intake import Intake
 from fog_learning.protocols.tree.member import ClusterMember
-from fog_learning.protocols.tree.messages import (
-    Call,
-    Consensus,
-    Contribution,
-    Lacking,
-    Lagging,
-    LeanCall,
-    ModelWay,
-    More,
-    Neighbours,
-    NoContribution,
-    Passed,
-    PassOn,
-    Pull,
-    Ready,
-    Settled,
-    Stuck,
-    Unserved,
-)
-from fog_learning.protocols.tree.mixing import Mixing, Share
+from fog_learning.protocols.tree.messages import MESSAGES, Consensus
+from fog_learning.protocols.tree.mixing import Mixing
 from fog_learning.protocols.tree.places import Places
 from fog_learning.protocols.tree.tradeoff import Chooser
 from fog_learning.strategies.commands import ServerStrategy, check_strategy
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
-    machine = _build(job, plan, peer)
-    return secured(machine, section) if (section := job.privacy.secure) else machine
-
-
-def _build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     assert isinstance(plan, Plan)
-    blocks = Blocks(tuple(plan.deep), plan.deep_every, job.train.rounds)
-    member = ClusterMember(
-        seed=job.seed,
-        consensus=plan.consensus,
-        head=peer.parent,
-        above=peer.parent,
-        mixing=Mixing(clip=job.averaging.clip or 0.0),
-    )
-    channel = CompressedClientChannel.of(job, peer.slot if peer.slot >= 0 else zlib.crc32(peer.task.encode()))  # the number seeds its codec
-    above = CompressedMember(channel) if channel else UNSET
     if peer.role == "planner" and plan.rows is not None:
         return plan.rows.planner(plan.nominal_steps)
     if peer.role == sharing.ROLE.name:
         return RowKeeper()
     if peer.role == EVALUATOR:
         return Evaluator()
-    if peer.role == "trainer":
-        stock = None if plan.rows is None else plan.rows.stock(peer.slot, plan.nominal_steps, job.train.rounds * plan.in_block(1))
-        sharer, state = sharing.sharer(job, peer.slot), LearnerState.of(job)
-        return Leaf(plan=plan, blocks=blocks, slot=peer.slot, member=member, stock=stock, sharer=sharer, compressed=above, state=state)
+    blocks = Blocks(tuple(plan.deep), plan.deep_every, job.train.rounds)
+    return {"trainer": _trainer, "aggregator": _aggregator, "server": _root}[peer.role](job, plan, blocks, peer)
+
+
+def _trainer(job: JobFile, plan: Plan, blocks: Blocks, peer: Peer) -> Machine:
+    member, client = _member(job, plan, peer), CompressedClientChannel.of(job, peer.slot)
+    if secure := job.privacy.secure:
+        member.secure = SecureClientChannel(peer.slot, secure.bound)
+    return Leaf(
+        plan=plan,
+        blocks=blocks,
+        slot=peer.slot,
+        member=member,
+        stock=None if plan.rows is None else plan.rows.stock(peer.slot, plan.nominal_steps, job.train.rounds * plan.in_block(1)),
+        sharer=sharing.sharer(job, peer.slot),
+        compressed=CompressedMemberChannel(client) if client else UNSET,
+        state=LearnerState.of(job),
+    )
+
+
+def _aggregator(job: JobFile, plan: Plan, blocks: Blocks, peer: Peer) -> Machine:
+    head, period = _head(job, plan, peer), plan.in_block(max(1, peer.layer))
+    aggregator = Aggregator(plan=plan, blocks=blocks, me=peer.task, head=head, member=_member(job, plan, peer), period=period)
+    if client := CompressedClientChannel.of(job, zlib.crc32(peer.task.encode())):  # the number seeds its codec
+        client.follower.relays, client.started = bool(head.intake.compressed), job.learner is not UNSET
+        aggregator.compressed, aggregator.residual = CompressedMemberChannel(client), HeadResidual(job.learner is not UNSET)
+    return aggregator
+
+
+def _root(job: JobFile, plan: Plan, blocks: Blocks, peer: Peer) -> Machine:
+    head = _head(job, plan, peer)
+    if job.contributions:
+        head.intake.rules, head.chooser.mode = job.root_averaging, "vertical"
+    if job.participation is not None or job.topology == "auto":
+        head.born = (0, 0, 0)  # see Line
+    return Root(
+        plan=plan,
+        blocks=blocks,
+        ledger=ledger_of(job),
+        me=peer.task,
+        head=head,
+        sampler=ClientSampler.of(job),
+        remote=RemoteEvaluation.of(job, peer),
+        compressed=CompressedServerChannel.of(job, plan.nominal_steps) or UNSET,
+        senders=UNSET if job.compression is None else Senders(plan.plain_layers),
+        first_weights=first_weights.FirstWeightsRequest.of(job),
+        strategy=ServerStrategy.of(job, plan),
+        pace=StepChooser.of(job),
+        valuation=Valuation.of(job),
+    )
+
+
+def _member(job: JobFile, plan: Plan, peer: Peer) -> ClusterMember:
+    return ClusterMember(job.seed, plan.consensus, head=peer.parent, above=peer.parent, mixing=Mixing(clip=job.averaging.clip or 0.0))
+
+
+def _head(job: JobFile, plan: Plan, peer: Peer) -> ClusterHead:
     head = ClusterHead(
         me=peer.task,
         seed=job.seed,
@@ -147,35 +171,12 @@ def _build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
         head.intake.eras, head.intake.conduct.may_have = LostTrainers(), may_have(job)
     if job.participation is not None and job.participation.rule.listens:
         head.intake.showings = {}
-    if channel and (peer.role == "server" or max(1, peer.layer) > plan.plain_layers):
-        allowed = chooser.ladder if (chooser := SchemeChooser.of(job)) else [channel.up]
-        head.intake.compressed, head.chooser.mode, head.calling.downlink = CompressedHead(allowed), "vertical", "direct"
-    if peer.role == "aggregator":
-        period, residual = plan.in_block(max(1, peer.layer)), HeadResidual(job.learner is not UNSET)
-        if channel:
-            channel.follower.relays, channel.started = bool(head.intake.compressed), residual.learner
-        return Aggregator(
-            plan=plan, blocks=blocks, me=peer.task, head=head, member=member, period=period, compressed=above, residual=residual if channel else UNSET
-        )
-    if job.contributions:
-        head.intake.rules, head.chooser.mode = job.root_averaging, "vertical"
-    if job.participation is not None or job.topology == "auto":
-        head.born = (0, 0, 0)  # see Line
-    return Root(
-        plan=plan,
-        blocks=blocks,
-        ledger=ledger_of(job),
-        me=peer.task,
-        head=head,
-        sampler=ClientSampler.of(job),
-        remote=RemoteEvaluation.of(job, peer),
-        compressed=CompressedServerChannel.of(job, plan.nominal_steps) or UNSET,
-        senders=Senders(plan.plain_layers) if channel else UNSET,
-        first_weights=first_weights.FirstWeightsRequest.of(job),
-        strategy=ServerStrategy.of(job, plan),
-        pace=StepChooser.of(job),
-        valuation=Valuation.of(job),
-    )
+    if job.compression is not None and (peer.role == "server" or max(1, peer.layer) > plan.plain_layers):
+        allowed = chooser.ladder if (chooser := SchemeChooser.of(job)) else [job.compression.up_scheme or Scheme()]
+        head.intake.compressed, head.chooser.mode, head.calling.downlink = CompressedHeadChannel(allowed), "vertical", "direct"
+    if secure := job.privacy.secure:
+        head.secure, head.label = SecureServerChannel(secure.bound, Closing(job.stragglers)), 0
+    return head
 
 
 def _mode(job: JobFile, plan: Plan) -> Literal["vertical", "d2d", "auto"]:
@@ -190,7 +191,7 @@ def planners(job: JobFile, plan: Struct) -> int:
 def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, Plan)
     if job.privacy.secure:
-        check_secure(job, plan)
+        _check_secure(job, plan)
     sharing.check_sharing(job)
     _check_compression(job, plan)
     check_strategy(job, plan)
@@ -234,6 +235,21 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError(
             "stragglers.late: a cluster's mean holds updates of one round only; set late: drop, or let slow clusters count later with `rounds: {mode: async}`"
         )
+
+
+def _check_secure(job: JobFile, plan: Plan) -> None:
+    """Raise ConfigError for keys of fog that do not go with secure aggregation."""
+    lowest = job.given_topology.layers[0].size if job.given_topology.layers else None
+    for asked, key, why in (
+        (plan.mode == "d2d", "method.mode", "with d2d the neighbours see each other's updates; set vertical, or auto for d2d between cluster heads"),
+        (plan.has_blocks, "method.period", "a lost head would repeat its rounds, and two sums of one round reveal an update; remove the key"),
+        (plan.deep, "method.deep", "the nodes must begin each round from the same whole model; remove the key"),
+        (job.participation, "participation", "sampling nodes leaves too few in each cluster; sample whole clusters with method.clusters"),
+        (job.compression and not plan.plain_layers, "compression", "masked updates cannot be compressed; set method.compressed: upper"),
+        (lowest and lowest < SMALLEST_GROUP, "topology.layers", f"the lowest clusters need at least {SMALLEST_GROUP} nodes; raise their size"),
+    ):
+        if asked:
+            raise ConfigError(f"{key}: this does not go with privacy.secure_aggregation, because {why}")
 
 
 def _check_compression(job: JobFile, plan: Plan) -> None:
@@ -382,8 +398,7 @@ METHOD = Method(
         evaluator.role("server"),
     ),
     messages=(
-        *(Call, Lacking, PassOn, Passed, Unserved, Ready, Contribution, NoContribution, Neighbours, Settled, More, Pull, Stuck, Share),
-        *(LeanCall, Lagging, ModelWay),
+        *MESSAGES,
         *movement.MESSAGES,
         *sharing.MESSAGES,
         *evaluator.MESSAGES,
@@ -414,8 +429,6 @@ METHOD = Method(
     variant=variant,
 )
 COMPRESSED = METHOD.holding(compression.CODING_COPIES, "server", "aggregator", "trainer")
-SECURE, SECURE_COMPRESSED = (
-    secure_variant(each, server=SecureRoot, aggregator=SecureAggregator, trainer=SecureLeaf) for each in (METHOD, COMPRESSED)
-)
+SECURE, SECURE_COMPRESSED = secure_variant(METHOD), secure_variant(COMPRESSED)
 ASYNCHRONOUS = asynchronous(METHOD)
 ASYNCHRONOUS_COMPRESSED = asynchronous(COMPRESSED)

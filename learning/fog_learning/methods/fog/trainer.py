@@ -29,7 +29,6 @@ from fog_common.runtime.machine import (
     Woke,
 )
 from fog_common.wire.control.slots import Slots
-from fog_learning.compression.channel import PLAIN_CLIENT, ClientChannel
 from fog_learning.compression.error_feedback import SentUpdate
 from fog_learning.core.op import FINAL
 from fog_learning.methods.fog.plan import Blocks, Plan
@@ -42,11 +41,12 @@ from fog_learning.protocols.rounds.first_weights import gives_first_weights
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.local_steps import asked_steps, timed
 from fog_learning.protocols.rounds.sampling import gained, reported
-from fog_learning.protocols.rounds.train_metrics import measure_loss
-from fog_learning.protocols.tree.compressed import CompressedMember
+from fog_learning.protocols.tree.channel import PLAIN_MEMBER, MemberChannel
+from fog_learning.protocols.tree.compressed import CompressedMemberChannel
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.member import ClusterMember
 from fog_learning.protocols.tree.messages import Call, Lacking, NoContribution
+from fog_learning.protocols.tree.secure import SecureMemberChannel
 
 RowMessages = RowParcel | Used | Flows | SharedSet
 
@@ -56,6 +56,8 @@ def _sums(scores: Numbers | UnsetType) -> EvaluationSums | UnsetType:
 
 
 class Leaf(Alarm, kw_only=True):
+    """Trains on the weights of its head's newest call, one call at a time, and saves before it answers."""
+
     plan: Plan
     blocks: Blocks
     slot: int
@@ -84,15 +86,22 @@ class Leaf(Alarm, kw_only=True):
     """Rows that arrive during the job and may move; None: the slot's rows are all here, and stay."""
     sharer: SampleSharer | None = None
     """Rows that nodes share; None: each trains on its own."""
-    compressed: CompressedMember | UnsetType = field(default=UNSET, name="coding")
+    compressed: CompressedMemberChannel | UnsetType = field(default=UNSET, name="coding")
+    """A part of `channel`."""
     state: LearnerState | UnsetType = UNSET
     scores: Numbers | UnsetType = UNSET
     """The evaluation of the weights of `doing` on the held-out rows."""
 
+    @property
+    def channel(self) -> MemberChannel:
+        link = self.compressed or PLAIN_MEMBER
+        return SecureMemberChannel(link, self.member.secure) if self.member.secure else link
+
     @gives_first_weights
     def react(self, event: Event, now: float) -> list[Command]:
         moved = [] if self.stock is None else self.stock.step(event, self.saved + 1)
-        self.saved += any(isinstance(command, Save) for command in moved)
+        if any(isinstance(command, Save) for command in moved):
+            self.saved += 1
         moved += [] if self.sharer is None else self.sharer.step(event)
         if isinstance(event, Delivered) and isinstance(event.message, RowMessages):
             return moved
@@ -101,31 +110,29 @@ class Leaf(Alarm, kw_only=True):
         return [*moved, *self._react(event, now)]
 
     def _react(self, event: Event, now: float) -> list[Command]:
+        match self.channel.receive(event, self.member, now):
+            case Call() as call:
+                return [*self.member.called(call), *self._called(call)]
+            case list() as commands:
+                return commands
         match event:
             case Started():
                 self.since = now
             case Rewound(_, roster):
                 self.since = now
                 self.member.meet(peer for peer in roster if peer.slot == self.slot)
-                if self.compressed:
-                    self.compressed.renew()
             case Regrouped(tree, tasks):
                 self.member.regroup(tree, (peer for peer in tasks if peer.slot == self.slot))
             case Nearby(seconds):
                 self.member.contacts = seconds
             case Delivered(sender, said) if not self.member.obeys(sender, said):
                 return [Measure("updates", 1, "bad")]
-            case _ if self.compressed and self.compressed.concerns(event):
-                commands, followed = self.compressed.step(event, now)
-                return commands if followed is None else self._followed(self.compressed, followed)
-            case Delivered(_, Call(model=UnsetType()) as call):
-                return [*self.member.called(call), *self._called(call)]
             case Delivered(sender, said):
                 return self.member.hear(sender, said, now)
             case Ran(("evaluated", _, begun), _, numbers) if begun == self.begun and self.doing:
                 return self._evaluated(self.doing, numbers, now)
-            case Ran(("encoded", _, begun)) if begun == self.begun and self.compressed and self.doing:
-                return self._encoded(self.doing, self.compressed.channel.encoded(self.doing.number, event, now), now)
+            case Ran(("encoded", _, begun)) if begun == self.begun and self.doing:
+                return self._encoded(self.doing, self.channel.encoded(self.doing, event, now), now)
             case Ran(("trained", _, begun), refs, numbers, seconds) if begun == self.begun and self.doing:
                 return self._trained(refs["weights"], refs.get("own"), timed(numbers, seconds, self.doing.steps), now)
             case Failed(("evaluated" | "trained" | "encoded" as what, _, begun), why) if begun == self.begun and self.doing is not None:
@@ -157,13 +164,13 @@ class Leaf(Alarm, kw_only=True):
         """The checkpoint only tells which head has this round's update, so that no second cluster counts it."""
         if not self._repeatable:
             return None
-        return replace(self, newest=self.newest - 1, member=replace(self.member, weights=None, call=None, brought={}))
+        return replace(self, newest=self.newest - 1, member=self.member.without_models())
 
     @property
     def _repeatable(self) -> bool:
         """Whether a call is all that it takes to make the update again. Neighbours that average need it without a call."""
-        stateful = self.stock or self.sharer or self.compressed or self.blocks.deep or (self.state and self.state.is_used)
-        return not stateful and self.member.call is not None and not self.member.call.d2d
+        stateful = self.stock or self.sharer or self.blocks.deep or (self.state and self.state.is_used)
+        return self.channel.stateless and not stateful and self.member.call is not None and not self.member.call.d2d
 
     def _called(self, call: Call) -> list[Command]:
         if self.next is not None and self.next.head == call.head and (call.line, call.number) < (self.next.line, self.next.number):
@@ -174,7 +181,7 @@ class Leaf(Alarm, kw_only=True):
             case "again":
                 self.newest, self.doing, self.next = call.number, None, None
                 self.begun += 1
-                return self.member.give_again(call)
+                return self.channel.answer(call, self.member)
             case "adopt":
                 self.doing, self.next = call, None
             case "begin" if self.doing is None:
@@ -189,7 +196,7 @@ class Leaf(Alarm, kw_only=True):
         if self.lacks:  # the answer is the same call; for an earlier head this task may have done a later one
             self.newest = min(self.newest, call.number - 1)
             return [Send(call.head, Lacking(call.number, call.line), keep=call.root)]
-        if sent := self._channel(call).repeat(call.number, call.model or call.weights):
+        if sent := self.channel.repeat(call):
             self.newest = call.number
             return self._give(call, sent)
         self.doing, self.newest, self.using, self.scores = call, call.number, own, UNSET
@@ -209,10 +216,11 @@ class Leaf(Alarm, kw_only=True):
         if call.evaluate != "only":
             return []
         self.member.evaluation = _sums(scores)  # the head takes no answer without examples; here their number weighs nothing
-        return [*self.member.give(call, call.weights, 1, Slots.of(self.slot), {}), *self._go_on(now)]
+        self.member.hold(call, call.weights, 1, Slots.of(self.slot), {})
+        return [*self.channel.answer(call, self.member), *self._go_on(now)]
 
     def _train(self, call: Call, refs: dict[str, Ref]) -> list[Command]:
-        if skipping := self._channel(call).skip(call.number, call.model or call.weights, ("encoded", call.number, self.begun)):
+        if skipping := self.channel.skip(call, ("encoded", call.number, self.begun)):
             return [skipping]
         if self.stock is not None:
             return self.stock.train(call.number, call.weights, call.lost, ("trained", call.number, self.begun))
@@ -239,7 +247,7 @@ class Leaf(Alarm, kw_only=True):
         if call is None:
             return []
         examples, tag = int(numbers["examples"]), ("encoded", call.number, self.begun)
-        if encoding := self._channel(call).encode(call.number, call.model or call.weights, weights, tag, examples, reported(numbers)):
+        if encoding := self.channel.encode(call, weights, tag, examples, reported(numbers)):
             return [encoding]
         era, used, told = (0, (), []) if self.stock is None else (self.stock.era, *self.stock.trained(examples))
         after = self._go_on(now)
@@ -253,36 +261,26 @@ class Leaf(Alarm, kw_only=True):
         if not examples:
             return [Save(self.saved), Send(call.head, NoContribution(call.number, call.line, "no rows to process", empty=True), latest=True), *told]
         self.member.stamps, self.member.evaluation = UNSET, _sums(self.scores)
-        given = self.member.give(call, weights, examples, Slots.of(self.slot), reported(numbers), (), era, used)
+        self.member.hold(call, weights, examples, Slots.of(self.slot), reported(numbers), (), era, used)
+        given = self.channel.answer(call, self.member)
         if self._repeatable and isinstance(call.weights, Blob) and is_large(call.weights.size):  # a spool would hold the last two in memory
             given = [replace(each, keep=None, latest=True) if isinstance(each, Send) else each for each in given]
-        return [Save(self.saved), *given, *told, *measure_loss(numbers)]
+        return [Save(self.saved), *given, *told, *self.channel.measure(numbers)]
 
     def _go_on(self, now: float) -> list[Command]:
         call, self.doing, self.next, self.using, self.since = self.next, None, None, None, now
         return [] if call is None else self._begin(call)
-
-    # -- in a compressed cluster -----------------------------------------------------------
-
-    def _channel(self, call: Call) -> ClientChannel:
-        """A compressed job may leave the lowest clusters plain, and a trainer may move between the two kinds."""
-        return self.compressed.channel if self.compressed and call.model else PLAIN_CLIENT
-
-    def _followed(self, compressed: CompressedMember, call: Call) -> list[Command]:
-        """A call lacks the receipt if this node has just changed its cluster; the updates that wait for one wait until the next."""
-        if (receipt := compressed.receipts.get(str(self.slot))) is not None:
-            compressed.channel.residual.settle(receipt)
-        return [*self.member.called(call), *self._called(call)]
 
     def _encoded(self, call: Call, sent: SentUpdate, now: float) -> list[Command]:
         """An update that is late already is saved and not sent; it returns to the residual like any other that has not counted."""
         if self.state:
             self.state.commit()
         sent.rating, late = self.scores or {}, self.next is not None
-        given = [Measure("updates", 1, "late")] if late else [*self._give(call, sent), *measure_loss(sent.numbers)]
+        given = [Measure("updates", 1, "late")] if late else [*self._give(call, sent), *self.channel.measure(sent.numbers)]
         self.saved = max(self.saved + 1, call.number)
         return [Save(self.saved), *given, *self._go_on(now)]
 
     def _give(self, call: Call, sent: SentUpdate) -> list[Command]:
         self.member.stamps, self.member.evaluation = {str(self.slot): sent.stamp}, _sums(sent.rating)
-        return self.member.give(call, sent.coded, sent.examples, Slots.of(self.slot), sent.numbers)
+        self.member.hold(call, sent.coded, sent.examples, Slots.of(self.slot), sent.numbers)
+        return self.channel.answer(call, self.member)

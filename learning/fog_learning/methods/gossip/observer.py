@@ -71,6 +71,8 @@ class Owner(Struct, array_like=True):
 
 
 class Observer(Machine):
+    """The root of gossip. It closes a round when all live peers have reported it, and no peer waits for that."""
+
     ledger: Ledger
     seed: int
     peers: dict[str, int] = field(default_factory=dict)

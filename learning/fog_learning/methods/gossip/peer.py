@@ -65,10 +65,9 @@ def crew_of(peers: Iterable[Peer], cuts: Iterable[Cut] = ()) -> int:
     return zlib.crc32(";".join([*parts, *(str(cut) for cut in sorted(cuts))]).encode())
 
 
-# -- a peer --------------------------------------------------------------------------------
-
-
 class GossipPeer(Alarm, kw_only=True):
+    """In each round it trains, averages with its neighbours, saves, and reports to the observer. When peers come or go, all meet first."""
+
     plan: Plan
     me: str
     slot: int
@@ -130,7 +129,7 @@ class GossipPeer(Alarm, kw_only=True):
             case Started(roster):
                 self._know(roster)
                 self.crew, self.since = crew_of(self.peers.values()), now
-                return [Run("init" if self.mixing.copies is None else "first_reference", {}, ("init",), {"layers": "", "slot": self.slot})]
+                return [Run(self.mixing.channel.first_op, {}, ("init",), {"layers": "", "slot": self.slot})]
             case Rewound(_, roster):
                 self.training = False
                 self._know(roster)
@@ -237,7 +236,8 @@ class GossipPeer(Alarm, kw_only=True):
         if crew != self.crew:
             self.crew, self.gift, self.correction = crew, None, None
         self.here, self.meeting = {}, meeting or self.meeting + 1
-        self.mixing, self.since, self.stuck_at = Mixing(clip=self.mixing.clip, copies=self.mixing.copies and self.mixing.copies.anew()), now, None
+        self.mixing, self.since, self.stuck_at = Mixing(clip=self.mixing.clip, copies=self.mixing.copies), now, None
+        self.mixing.channel.restart()
         return [] if self.weights is None else self._announce(now)
 
     def _announce(self, now: float) -> list[Command]:
@@ -262,8 +262,8 @@ class GossipPeer(Alarm, kw_only=True):
             return []
         target = max(here.next for here in self.here.values())
         commands: list[Command] = []
-        if self.mixing.copies is not None and self.first and all(here.first == self.first for here in self.here.values()):
-            self.mixing.copies = self.mixing.copies.anew(self.weights)
+        if self.first and all(here.first == self.first for here in self.here.values()):
+            self.mixing.channel.restart(self.weights)
         if any(here.next < target for here in self.here.values()):  # all peers see this, so all corrections begin anew
             self.correction = None
         if self.done + 1 < target:  # the other peers are ahead: the trained, unmixed weights become this peer's model
@@ -384,7 +384,7 @@ class GossipPeer(Alarm, kw_only=True):
 
     def _epoch(self) -> Epoch:
         """Public copies begin again in each meeting, and peers that move have other links then, so that a share serves only its own."""
-        return (self.done + 1, self.crew) if self.mixing.copies is None and not self.nearby else (self.done + 1, self.meeting, self.crew)
+        return (self.done + 1, self.crew) if self.mixing.channel.stateless and not self.nearby else (self.done + 1, self.meeting, self.crew)
 
     def _masses(self) -> list[float]:
         """y_i of all peers, in their order: half of all examples is divided by n_i, the other half evenly. n_i: at most what the table says."""

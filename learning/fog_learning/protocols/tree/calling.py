@@ -7,18 +7,21 @@ import random
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal
 
-import msgspec
 from msgspec import UNSET, Struct, UnsetType
+from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Ref, Send
 from fog_common.wire.control.slots import Slots
 from fog_learning.protocols.offload.movement.messages import Lost
+from fog_learning.protocols.tree.channel import HeadChannel
 from fog_learning.protocols.tree.evaluation import Evaluate
 from fog_learning.protocols.tree.messages import Call, Child, Line, PassOn
 from fog_learning.protocols.tree.places import Places
 
 
 class Cohort(Struct, frozen=True):
+    """Who takes part in a round, if clusters or nodes are sampled."""
+
     fraction: float = 1.0
     """Part of the members with clusters of their own that take part, at least one."""
     chosen: Slots | None = None
@@ -159,19 +162,18 @@ class Calling(Struct):
         """Whether the member was asked to pass the weights on."""
         return name in self.served.values()
 
-    def give_orphans(self, missing: Iterable[str], children: Mapping[str, Child]) -> list[Command]:
-        """Give the Call to those of the `missing` that may lack it, because the neighbour that brings the weights is gone or they joined during a
-        consensus."""
+    def orphans(self, missing: Iterable[str], children: Mapping[str, Child]) -> tuple[str, ...]:
+        """Return those of the `missing` that may lack the Call: the neighbour that brings the weights is gone, or they joined during a consensus."""
         self.served = {name: neighbour for name, neighbour in self.served.items() if neighbour in self.holders and neighbour in children}
-        return self.give(tuple(name for name in missing if name in children and name not in self.holders and name not in self.served), children)
+        return tuple(name for name in missing if name in children and name not in self.holders and name not in self.served)
 
-    def give(self, names: tuple[str, ...], children: Mapping[str, Child]) -> list[Command]:
+    def give(self, names: tuple[str, ...], children: Mapping[str, Child], channel: HeadChannel, places: Places) -> list[Command]:
         """Give the Call to members. children: the live ones.
 
-        downlink: direct: with the weights. relay: a neighbour of their site that has the weights brings them; without one, d2d the first of
-        the members. What counts is in any case the Call, which each gets from this head.
+        downlink: direct: with the weights. relay, which needs a channel with whole models: a neighbour of their site that has the weights brings
+        them; without one, d2d the first of the members. What counts is in any case the Call, which each gets from this head.
         """
-        commands, rest = [], list(names)
+        commands, rest = list[Command](), list(names)
         self.served = {name: neighbour for name, neighbour in self.served.items() if name not in names}
         if self.downlink == "relay":
             near: dict[str, str] = {}  # site -> the first of its members that has the weights
@@ -184,13 +186,13 @@ class Calling(Struct):
             rest = [name for name in names if name not in self.served]
             if rest and self.d2d:
                 served = self._serve(rest[0], rest[1:])
-                commands.append(Send(rest[0], msgspec.structs.replace(self.message(rest[0]), relay=served), latest=True))
+                commands.append(Send(rest[0], replace(self.message(rest[0]), relay=served), latest=True))
                 self.held_by(rest[0])
                 rest = [name for name in rest[1:] if name not in served]
         for name in rest:
             self.held_by(name)
-            commands.append(Send(name, self.message(name), latest=True))
-        relayed = {name: msgspec.structs.replace(self.message(name), relayed=True) for name in names if name in self.served}
+        commands += channel.calls({name: self.message(name) for name in rest}, children, places)
+        relayed = {name: replace(self.message(name), relayed=True) for name in names if name in self.served}
         return [*commands, *(Send(name, call, latest=True, defer_s=self.defer_s) for name, call in relayed.items())]
 
     def _serve(self, neighbour: str, names: list[str]) -> tuple[str, ...]:

@@ -193,11 +193,11 @@ def _centred(x: Sequence[float]) -> list[float]:
     return [value - mean for value in x]
 
 
-def second_eigenvalue(weights: Weights, tolerance: float = 1e-12, steps: int = 20_000) -> float:
+def second_eigenvalue(weights: Weights) -> float:
     """The second largest |eigenvalue| of W, in 0 .. 1: the factor by which disagreement shrinks in a turn, in the long run.
 
     Power iteration on W^2 across the mean (W is symmetric, so the eigenvalues of its square are not negative). The steps rise
-    to the eigenvalue from below: the result is accurate to about `tolerance`, not an exact upper bound.
+    to the eigenvalue from below: the result is accurate to about 1e-12, not an exact upper bound.
     """
     n = len(weights)
     if n < 2:
@@ -205,14 +205,14 @@ def second_eigenvalue(weights: Weights, tolerance: float = 1e-12, steps: int = 2
     dice = random.Random(n)
     x = _centred([dice.gauss(0.0, 1.0) for _ in range(n)])
     value = 0.0
-    for _ in range(steps):
+    for _ in range(20_000):
         norm = math.hypot(*x)
         if norm < 1e-150:
             return 0.0
         x = [each / norm for each in x]
         x = _centred(_applied(weights, _applied(weights, x)))
         before, value = value, math.hypot(*x)
-        if abs(value - before) <= tolerance * max(value, 1e-300):
+        if abs(value - before) <= 1e-12 * max(value, 1e-300):
             break
     return math.sqrt(min(1.0, value))
 

@@ -1,26 +1,29 @@
 """The head of a cluster calls its members to a round and ends the round with one set of weights, averaged vertically or by d2d.
 
-The round's Call is kept by fog_learning.protocols.tree.calling, averaging among the members is led by fog_learning.protocols.tree.agreement.
+`calling.py` keeps the round's Call, `intake.py` takes the updates, and `agreement.py` leads the averaging among the members.
 Ops: those of strategies.commands, and `join` (like, slice0, slice1 …; without), which puts the slices of a d2d result together and checks it.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Collection, Iterable
 from typing import Literal
 
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Blob, Command, Event, Failed, Handle, Measure, Peer, Ran, Ref, Send, Waiting
+from fog_common.runtime.machine import Blob, Command, Event, Failed, Handle, Joined, Left, Measure, Peer, Ran, Ref, Waiting, Woke
+from fog_common.wire.control.slots import Slots
 from fog_learning.core.job_metrics import JobMetrics
+from fog_learning.job.privacy import SMALLEST_GROUP
 from fog_learning.protocols.rounds.closing import Closing
 from fog_learning.protocols.rounds.slow_members import Resting
 from fog_learning.protocols.rounds.strikes import Strikes
+from fog_learning.protocols.secure.channel import TOO_FEW, Abandoned, Broken, Opened, SecureServerChannel
 from fog_learning.protocols.tree.agreement import Agreement
 from fog_learning.protocols.tree.calling import Calling, Cohort, headed
-from fog_learning.protocols.tree.compressed import Downlinks
+from fog_learning.protocols.tree.channel import PLAIN_HEAD, HeadChannel
 from fog_learning.protocols.tree.evaluation import Evaluate, EvaluationSums
 from fog_learning.protocols.tree.intake import Intake
 from fog_learning.protocols.tree.messages import (
@@ -38,10 +41,13 @@ from fog_learning.protocols.tree.messages import (
     Unserved,
 )
 from fog_learning.protocols.tree.places import Places
+from fog_learning.protocols.tree.secure import SecureHeadChannel
 from fog_learning.protocols.tree.tradeoff import Chooser
 
 
 class Awaited(Struct):
+    """Lost members that head clusters. A round waits for their new instances for a while, because each stands for many nodes."""
+
     absent_s: float = 30.0
     """Seconds of the wait."""
     until: dict[str, float] = field(default_factory=dict)
@@ -89,13 +95,20 @@ class ClusterHead(Struct):
     resting: Resting = field(default_factory=Resting)
     left_out: tuple[str, ...] = ()
     """Members that the open round would have called if they did not rest."""
+    secure: SecureServerChannel | UnsetType = UNSET
+    """A part of `channel`."""
+    label: int | UnsetType = UNSET
+    """With `secure`: of the checkpoint that will hold the masked sum."""
 
-    def around(self, step: Callable[[], list[Command]], event: Event, links: Downlinks) -> list[Command]:
-        """Run the owner's step for this event, and compress its calls if the cluster is compressed."""
-        if not (compressed := self.intake.compressed):
-            return step()
-        answers = compressed.hear(event, links, self.children)
-        return answers + compressed.coded(step(), links, self.children, self.intake.places)
+    @property
+    def channel(self) -> HeadChannel:
+        links = self.intake.compressed or PLAIN_HEAD
+        return SecureHeadChannel(links, self.secure) if self.secure else links
+
+    def saves_as(self, label: int) -> None:
+        """Set the label of a checkpoint within the round, for a head that makes such checkpoints."""
+        if self.label is not UNSET:
+            self.label = label
 
     def copied(self) -> ClusterHead:
         """Return the head without models, for the replica of a checkpoint; no update of an open round has come at that time."""
@@ -128,7 +141,7 @@ class ClusterHead(Struct):
         self.answers = {}
         widened = self._widen(new) if new else []
         rest = tuple(name for name in self.missing() if name not in new)  # including members that the Save awaited and that are back
-        return [*widened, *self.calling.give_orphans(rest, self.children), *self._close_if_ready(now)]
+        return [*widened, *self._call_orphans(rest), *self._close_if_ready(now)]
 
     def regroup(self, tasks: tuple[Peer, ...], mine: Collection[Peer], now: float) -> None:
         """Drop the open round, and take the members of a new tree. The next round waits for heads that have not started yet."""
@@ -150,10 +163,14 @@ class ClusterHead(Struct):
         if self.phase != "gathering" or line <= self.calling.line:
             return []
         self.calling.renew(line)
-        return self.calling.give_orphans(self.missing(), self.children)
+        return self._call_orphans(self.missing())
 
     def joined(self, peer: Peer, now: float) -> list[Command]:
         """A member joined, or is back as a new instance, whose part in a consensus is lost but whose input is not."""
+        self._forget_masked(peer.task)
+        return [*self._admit(peer, now), *self.handle(Joined(peer), now)]
+
+    def _admit(self, peer: Peer, now: float) -> list[Command]:
         name = peer.task
         self.resting.joined(peer)
         self.calling.joined(name, was_interrupted=name in self.resting.stragglers)
@@ -176,8 +193,8 @@ class ClusterHead(Struct):
             self.answers.pop(name, None)
         if name in self.called:
             if self.phase == "gathering" and self.calling.relays(name):  # its old instance may not have passed the Call on
-                return [*lost, *self.calling.give_orphans(self.missing(), self.children)]
-            return lost if name in self.answers else [*lost, *self.calling.give((name,), self.children)]
+                return [*lost, *self._call_orphans(self.missing())]
+            return lost if name in self.answers else [*lost, *self._call((name,))]
         if sampled and any(other in self.children for other in self.called):
             return lost
         if not self.resting.select([name]):
@@ -185,14 +202,15 @@ class ClusterHead(Struct):
             return [*lost, *self._close_if_ready(now)]
         return [*lost, *self._widen((name,))]
 
-    def on_left(self, peer: Peer, now: float) -> list[Command]:
+    def left(self, peer: Peer, now: float) -> list[Command]:
         """The table no longer has this member."""
         if self.phase == "gathering" and peer.task in self.missing():
             self._miss(peer.task, now)
         self.resting.left(peer)
-        return self.left(peer.task, now)
+        return [*self._remove(peer.task, now), *self.handle(Left(peer), now)]
 
-    def left(self, task: str, now: float) -> list[Command]:
+    def _remove(self, task: str, now: float) -> list[Command]:
+        self._forget_masked(task)
         if task not in self.children:
             return []
         child = self.children.pop(task)
@@ -208,7 +226,7 @@ class ClusterHead(Struct):
         """Job time at which the owner must call woke(); None without a timer."""
         waited = [until for name, until in self.awaited.until.items() if name in self.missing()] if self.phase == "gathering" else []
         closes_at, ends_at = self.closing.wakes_at()
-        times = [*waited, closes_at, ends_at if self.phase == "gathering" else None]
+        times = [*waited, closes_at, ends_at if self.phase == "gathering" else None, self.channel.wakes_at()]
         return min((at for at in times if at is not None), default=None)
 
     def _lost(self, name: str, now: float) -> list[Command]:
@@ -223,7 +241,7 @@ class ClusterHead(Struct):
             return asked if self.agreement.intact else self._agree_without(name, now)
         if self.phase != "gathering":
             return []
-        return [*(self.calling.give_orphans(self.missing(), self.children) if self.calling.relays(name) else []), *self._close_if_ready(now)]
+        return [*(self._call_orphans(self.missing()) if self.calling.relays(name) else []), *self._close_if_ready(now)]
 
     def _widen(self, names: tuple[str, ...]) -> list[Command]:
         """Call more members to the round. Before the first answer this may switch between vertical and d2d; then all are called again."""
@@ -239,7 +257,18 @@ class ClusterHead(Struct):
             self._decide()
         if self.calling.d2d != before:
             self.calling.holders, names = (), tuple(name for name in self.called if name in self.children)
-        return self.calling.give(names, self.children)
+        return self._call(names)
+
+    def _call(self, names: tuple[str, ...]) -> list[Command]:
+        return self.calling.give(names, self.children, self.channel, self.intake.places)
+
+    def _call_orphans(self, missing: Iterable[str]) -> list[Command]:
+        return self._call(self.calling.orphans(missing, self.children))
+
+    def _call_again(self, names: Iterable[str], base: Ref | None = None) -> list[Command]:
+        """Send the Call directly, and not as `latest`, which would replace a Call that the member must pass on."""
+        calls = {name: replace(self.calling.message(name), base=base) for name in names}
+        return self.channel.calls(calls, self.children, self.intake.places, latest=False)
 
     # -- a round opens ---------------------------------------------------------------------
 
@@ -277,7 +306,7 @@ class ClusterHead(Struct):
         self.closing.open(now, len(self.children), len(names))
         if self.calling.d2d and self.calling.downlink == "relay" and names:
             names = headed(names, f"first/{self.seed}/{self.me}/{number}")
-        return self.calling.give(names, self.children)
+        return self._call(names)
 
     @property
     def _size(self) -> int:
@@ -285,7 +314,11 @@ class ClusterHead(Struct):
 
     def _decide(self) -> None:
         """Choose between vertical and d2d for the members called now."""
-        calling, size = self.calling, self._size
+        calling, size, channel = self.calling, self._size, self.channel
+        channel.reset()
+        if any(map(channel.masks, self.children.values())):
+            calling.d2d, self.chooser.why = False, "secure aggregation"
+            return
         if calling.evaluate == "only":  # nothing is averaged
             calling.d2d = False
             return
@@ -299,8 +332,7 @@ class ClusterHead(Struct):
         agreement, calling = self.agreement, self.calling
         match message:
             case Lacking(number, line) if calling.is_of(number, line) and self.phase != "idle" and calling.base is not None:
-                # not `latest`, which would replace a Call that this member must pass on
-                return [Send(sender, replace(calling.message(sender), base=calling.base))] if sender in self.children else []
+                return self._call_again([sender], calling.base) if sender in self.children else []
             case Unserved(number, line) if calling.is_of(number, line) and sender in self.called:
                 calling.unserved(sender, now - self.closing.opened_at)
             case Ready() | Contribution(epoch=()):
@@ -337,18 +369,19 @@ class ClusterHead(Struct):
 
     def _only_reports(self, name: str) -> bool:
         """Whether the member answers the call with Ready, and keeps its weights."""
-        return self.calling.d2d or self.calling.evaluate == "only"
+        return self.calling.d2d or self.calling.evaluate == "only" or (name in self.children and self.channel.masks(self.children[name]))
 
     def _answered(self, sender: str, message: Ready | Contribution, now: float) -> list[Command]:
         calling = self.calling
+        if sender not in self.children and self.channel.is_masked(message.slots):
+            return []
         if message.number < calling.number or self.phase not in ("gathering", "agreeing"):
             self.resting.arrived_late(sender, message.number, now)
         if not calling.is_of(message.number, message.line) or sender not in self.called:
             return [Measure("updates", 1, "late")]
         trains = calling.evaluate != "only"
         if isinstance(message, Ready) != self._only_reports(sender):  # called before the switch between vertical and d2d
-            # not `latest`, which would replace a Call that this member must pass on
-            return [Send(sender, calling.message(sender))] if self.phase in ("gathering", "agreeing") and sender not in self.answers else []
+            return self._call_again([sender]) if self.phase in ("gathering", "agreeing") and sender not in self.answers else []
         calling.held_by(sender)
         if sender in self.answers:
             return [Measure("updates", 1, "repeated")]
@@ -368,11 +401,12 @@ class ClusterHead(Struct):
             self.agreement.hear(sender, message.contacts, now)
         if self.phase == "agreeing":  # the member is back in time: the consensus begins again with it
             return self._agree(now)
-        adding: list[Command] = []
-        if isinstance(message, Contribution):
-            total, tag = Handle(f"sum{self.calling.number}-{self.opening}"), ("added", self.calling.number, self.opening, sender)
-            adding = [self.intake.take(sender, message, self.calling.like, total, tag, self.without)]
+        adding = [self._add(sender, message)] if isinstance(message, Contribution) else []
         return [*adding, *self._close_if_ready(now)]
+
+    def _add(self, name: str, update: Contribution) -> Command:
+        total, tag = Handle(f"sum{self.calling.number}-{self.opening}"), ("added", self.calling.number, self.opening, name)
+        return self.intake.take(self.channel, name, update, self.calling.like, total, tag, self.without)
 
     def _troubled(self, name: str, why: str, now: float) -> list[Command]:
         self.troubled[name] = why
@@ -381,12 +415,12 @@ class ClusterHead(Struct):
 
     def _refuse(self, name: str, why: str, now: float) -> list[Command]:
         out = self.intake.refuse(name, why)
-        return [*self._troubled(name, f"its update was refused: {why}", now), *(self.left(name, now) if out else [])]
+        return [*self._troubled(name, f"its update was refused: {why}", now), *(self._remove(name, now) if out else [])]
 
     # -- a round closes --------------------------------------------------------------------
 
     def woke(self, now: float) -> list[Command]:
-        return self._close_if_ready(now)
+        return self.handle(Woke(), now) if self.channel.collecting else self._close_if_ready(now)
 
     def missing(self) -> tuple[str, ...]:
         """Members whose answer this round waits for: live ones, and awaited heads."""
@@ -395,7 +429,11 @@ class ClusterHead(Struct):
 
     def deserted(self) -> bool:
         """Whether the round is open without a member that could answer, which includes a round whose updates were all refused."""
-        return self.phase == "gathering" and not self.answers and not self.missing()
+        return self.phase == "gathering" and not self._has_sum() and not self.missing()
+
+    def _has_sum(self) -> bool:
+        """Whether the answers make a result: masked updates do so only in a large enough group."""
+        return len(self.answers) >= SMALLEST_GROUP or len(self.answers) > len(self._masked())
 
     def _close_if_ready(self, now: float) -> list[Command]:
         if self.phase != "gathering":
@@ -404,10 +442,8 @@ class ClusterHead(Struct):
         if (due := self.intake.due(self.missing())) is not None:
             return self._answered(*due, now)
         resting = tuple(name for name in self.left_out if name in self.children)
-        live, complete = (
-            sum(1 for name in self.called if name in self.children) + len(resting),
-            not self.missing(),
-        )  # a rest does not lower the quorum
+        live = sum(1 for name in self.called if name in self.children) + len(resting)  # a rest does not lower the quorum
+        complete = not self.missing()
         if complete and resting and not self._suffices(live) and (calls := self._widen(resting)):
             return calls
         if self.closing.offer(now, len(self.answers), live, complete) != "open":
@@ -420,7 +456,7 @@ class ClusterHead(Struct):
 
     def _suffices(self, live: int) -> bool:
         """Whether the round can do without the members that rest."""
-        return len(self.answers) >= self.closing.required(live)
+        return len(self.answers) >= self.closing.required(live) and self._has_sum()
 
     def _miss(self, name: str, now: float) -> None:
         if self.intake.eras is None:  # rows that have moved to a resting member would never be trained on
@@ -436,6 +472,16 @@ class ClusterHead(Struct):
 
     def _close(self, now: float) -> list[Command]:
         self.closing.close()
+        masked = self._masked()
+        if len(masked) >= SMALLEST_GROUP:
+            self.phase = "averaging"
+            return self.channel.collect(self.calling.number, (self.born[0], self.born[1]), self.label or 0, masked, now)
+        if not self._has_sum():
+            if self.troubled and not self.missing():
+                name = min(self.troubled)
+                self.phase, self.failed = "idle", f"too few {TOO_FEW}: {name}: {self.troubled[name]}"
+            return []
+        self.answers = {name: answer for name, answer in self.answers.items() if name not in masked}
         self._record_attendance(self.answers, now)
         return self._average(now)
 
@@ -446,7 +492,7 @@ class ClusterHead(Struct):
         if self.calling.d2d:
             return self._agree(now)
         self.phase = "averaging"
-        return [self.intake.merge(self.calling.like, ("mean", self.calling.number, self.opening), self.without)]
+        return [self.intake.merge(self.channel, self.calling.like, ("mean", self.calling.number, self.opening), self.without)]
 
     def ran(self, event: Ran) -> list[Command]:
         match event.tag:
@@ -484,7 +530,8 @@ class ClusterHead(Struct):
     def _end(self, weights: Ref) -> None:
         d2d = self.calling.d2d
         counted = [self.answers[name] for name in (self.agreement.members if d2d else sorted(self.answers))]
-        self.agreed = Agreed.of(weights, counted, self.agreement.error, self.agreement.bound()) if d2d else Agreed.of(weights, counted, None)
+        agreed = Agreed.of(weights, counted, self.agreement.error, self.agreement.bound()) if d2d else Agreed.of(weights, counted, None)
+        self.agreed = replace(agreed, numbers=agreed.numbers | self.channel.totals(self.answers.values()))
         if self.intake.kept:
             each = sorted(((model, self.answers[name]) for name, (model, _) in self.intake.kept.items()), key=lambda pair: pair[1].slots.members)
             self.agreed = replace(self.agreed, each=tuple(each))
@@ -498,6 +545,58 @@ class ClusterHead(Struct):
             return UNSET
         return EvaluationSums.total(((each.slots, each.evaluation) for _, each in sorted(self.answers.items())), self.metrics)
 
+    # -- masked updates: the channel collects their sum ------------------------------------
+
+    def handle(self, event: Event, now: float) -> list[Command]:
+        """Give an event to the channel, and go on with the round if that has ended the sum."""
+        like = None if self.calling.evaluate == "only" else self.calling.weights
+        commands, outcome = self.channel.handle(event, self.children, like, now)
+        match outcome:
+            case Opened():
+                commands += self._summed(outcome, now)
+            case Abandoned(dropped):
+                commands += self._gather_again(dropped, now)
+            case Broken(reason):
+                self.phase, self.failed = "idle", f"secure aggregation failed: {reason}"
+        return commands
+
+    def _masked(self) -> dict[str, Input]:
+        channel = self.channel
+        return {name: answer for name, answer in self.answers.items() if channel.is_masked(answer.slots)}
+
+    def _forget_masked(self, name: str) -> None:
+        """A masked update stays on its node, so it is gone with the member's instance."""
+        if self.phase == "gathering" and name in self.answers and self.channel.is_masked(self.answers[name].slots):
+            del self.answers[name]
+
+    def _gather_again(self, dropped: dict[str, str], now: float) -> list[Command]:
+        """Too many members have dropped out of the sum: call all trainers that are not ready."""
+        self.phase = "gathering"
+        for name in [name for name in self.answers if name in dropped or name not in self.children]:
+            self._forget_masked(name)
+        self.troubled |= {name: reason for name, reason in dropped.items() if reason}
+        trainers = [name for name, child in self.children.items() if not child.heads and name not in self.left_out]
+        self.called = tuple(sorted({*self.called, *trainers}))
+        return [*self._call_again(name for name in self.missing() if name in self.children), *self._close_if_ready(now)]
+
+    def _summed(self, opened: Opened, now: float) -> list[Command]:
+        """Count the sum as one input, under the name of its first member."""
+        masked, first = self._masked(), opened.members[0]
+        slots = Slots.of(*(masked[name].slots.members[0] for name in opened.members))
+        examples = sum(masked[name].examples for name in opened.members)
+        evaluation = EvaluationSums((opened.metrics.evaluation,)) if opened.metrics.evaluation else UNSET
+        heads = {name: answer for name, answer in self.answers.items() if name not in masked}
+        self.troubled |= opened.declined
+        self._record_attendance({*heads, *opened.members}, now)
+        self.answers = heads | {first: Input(slots, examples, opened.metrics.training, evaluation=evaluation)}
+        if heads and opened.weights is not None:
+            mean = Contribution(self.calling.number, self.calling.line, opened.weights, examples, slots)
+            return [self._add(first, mean), *self._average(now)]
+        self._end(opened.weights or self.calling.like)
+        assert self.agreed is not None
+        self.agreed = replace(self.agreed, members=len(opened.members))
+        return []
+
     # -- d2d: the members agree ------------------------------------------------------------
 
     def _agree(self, now: float) -> list[Command]:
@@ -505,7 +604,7 @@ class ClusterHead(Struct):
         examples = {name: self.answers[name].examples for name in sorted(self.answers) if name in self.children}
         if not examples:
             self.phase, self.answers, self.calling.holders = "gathering", {}, ()  # members that answered too late are called again
-            return [*self.calling.give_orphans(self.missing(), self.children), *self._close_if_ready(now)]
+            return [*self._call_orphans(self.missing()), *self._close_if_ready(now)]
         self.phase = "agreeing"
         share_s = self.chooser.costs.d2d_latency_s + self._size / self.chooser.costs.d2d_bytes_s
         return self.agreement.begin(examples, (*self.calling.line, *self.born), self.calling.number, now, share_s)
@@ -515,7 +614,7 @@ class ClusterHead(Struct):
         if name not in self.awaited.until:
             return self._agree(now)
         self.phase, self.answers = "gathering", {other: each for other, each in self.answers.items() if other in self.children}
-        return [*self.calling.give_orphans(self.missing(), self.children), *self._close_if_ready(now)]
+        return [*self._call_orphans(self.missing()), *self._close_if_ready(now)]
 
     def _judged(self) -> list[Command]:
         if more := self.agreement.more():
@@ -528,9 +627,11 @@ class ClusterHead(Struct):
         """'vertical: reason' or 'd2d: reason' ('' before the first round), and what is to say of refused updates."""
         how = f"{'d2d' if self.calling.d2d else 'vertical'}: {self.chooser.why}" if self.chooser.why else ""
         resting = self.resting.note(self.children, self.intake.conduct.nodes, self.closing.stragglers, may_accept=False)
-        return "; ".join(part for part in (how, self.intake.note(), resting) if part)
+        return "; ".join(filter(None, (how, self.channel.note(), self.intake.note(), resting, self.channel.problems())))
 
     def waiting(self) -> Waiting | None:
+        if waiting := self.channel.waiting(self.deserted(), len(self.answers), self.empty, self.closing.opened_at):
+            return waiting
         match self.phase:
             case "gathering" if not self.missing() and not self.answers:
                 return Waiting("members", 0, 1, (), self.closing.opened_at)

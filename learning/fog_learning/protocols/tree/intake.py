@@ -10,16 +10,16 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Blob, Handle, Ref, Run, Tag
 from fog_common.wire.control.slots import Slots
-from fog_learning.compression.channel import decode, merge_decoded
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
 from fog_learning.protocols.offload.movement.messages import Lost
 from fog_learning.protocols.rounds.sampling import Showing
 from fog_learning.protocols.rounds.strikes import Strikes
-from fog_learning.protocols.tree.compressed import CompressedHead
+from fog_learning.protocols.tree.channel import HeadChannel
+from fog_learning.protocols.tree.compressed import CompressedHeadChannel
 from fog_learning.protocols.tree.messages import Child, Contribution, Input, Ready
 from fog_learning.protocols.tree.places import Places
-from fog_learning.strategies.commands import few, merge, take
+from fog_learning.strategies.commands import few
 
 FOREIGN: Final = "it includes slots of other clusters"
 TWICE: Final = "another member has one of its slots in this round"
@@ -48,8 +48,8 @@ class Intake(Struct):
     """With moving rows, of members with data."""
     showings: dict[int, Showing] | UnsetType = UNSET
     """Slot -> its last answer, if the rule of `participation` listens."""
-    compressed: CompressedHead | UnsetType = field(default=UNSET, name="coding")
-    """If the cluster is compressed."""
+    compressed: CompressedHeadChannel | UnsetType = field(default=UNSET, name="coding")
+    """A part of ClusterHead.channel, which checkpoints store here."""
 
     def open(self) -> None:
         """Begin a round."""
@@ -115,20 +115,15 @@ class Intake(Struct):
         """Whether a member that has one of the slots by the table has not spoken yet."""
         return not (set(missing) - self.disputed.keys()).isdisjoint(self.places.others(name, said.slots))
 
-    def take(self, name: str, update: Contribution, like: Ref, total: Handle, tag: Tag, without: str) -> Run:
-        weighted = (update.weights, float(update.examples))
-        if self.compressed:
-            self.compressed.note_stamps(name, update, self.places)
-            into = total if self.rules.streams else Handle(f"{total.name}-{name}")
-            run, model = decode(self.rules, weighted, like, into, tag, self.compressed.base, self.compressed.allowed)
-        else:
-            run, model = take(self.rules, (update.weights, update.examples), like, total, tag, without), update.weights
-            if isinstance(self.sum, Blob):  # from a checkpoint within the round
-                run = replace(run, refs={**run.refs, "sum": self.sum})
-        if model is None or self.rules.streams:
+    def take(self, channel: HeadChannel, name: str, update: Contribution, like: Ref, total: Handle, tag: Tag, without: str) -> Run:
+        """Return the op that checks an update, and adds it to `total` unless the rule keeps each model."""
+        run, model = channel.take(self.rules, name, update, self.places, like, total, tag, without)
+        if isinstance(self.sum, Blob):  # from a checkpoint within the round
+            run = replace(run, refs={**run.refs, "sum": self.sum})
+        if model is None:
             self.sum = total
         else:
-            self.kept[name] = (model, weighted[1])
+            self.kept[name] = (model, float(update.examples))
         return run
 
     def refuse(self, name: str, why: str) -> bool:
@@ -140,14 +135,10 @@ class Intake(Struct):
             return False
         return self.conduct.refuse(name, why)
 
-    def merge(self, like: Ref, tag: Tag, without: str) -> Run:
+    def merge(self, channel: HeadChannel, like: Ref, tag: Tag, without: str) -> Run:
+        """Return the op that makes one model of the round's updates."""
         assert not isinstance(self.sum, Blob)
-        models = [self.kept[name] for name in sorted(self.kept)]
-        if self.compressed:
-            return merge_decoded(self.rules, models, like, self.sum, tag)
-        return merge(self.rules, models, like, self.sum, tag, without=without)
+        return channel.merge(self.rules, [self.kept[name] for name in sorted(self.kept)], like, self.sum, tag, without)
 
     def note(self) -> str:
-        return "; ".join(
-            part for part in ("compressed" if self.compressed else "", self.conduct.note(), self.dispute, few(self.rules, self.few)) if part
-        )
+        return "; ".join(filter(None, (self.conduct.note(), self.dispute, few(self.rules, self.few))))

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, Literal
 
-import msgspec
 from msgspec import UNSET, Struct, UnsetType, field
+from msgspec.structs import replace
 
 from fog_common.runtime.machine import Blob, Command, Failed, Numbers, Peer, Ran, Ref, Run, Send, Waiting
 from fog_common.wire.control.slots import Slots
@@ -14,6 +14,7 @@ from fog_learning.compression.messages import Stamp
 from fog_learning.protocols.offload.movement.messages import Portions
 from fog_learning.protocols.rounds.sampling import Showings
 from fog_learning.protocols.rounds.slow_members import queue_length
+from fog_learning.protocols.secure.channel import SecureClientChannel
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.messages import (
     Call,
@@ -88,6 +89,8 @@ class ClusterMember(Struct):
     """As in Regrouped. The root collects its round anew over each tree, so the input may then go to a second head."""
     before: int = 0
     """Round of the previous input."""
+    secure: SecureClientChannel | UnsetType = UNSET
+    """The state of a trainer's SecureMemberChannel."""
 
     def regroup(self, tree: int, own: Iterable[Peer]) -> bool:
         """Take the event Regrouped; returns whether the tree is a new one."""
@@ -118,7 +121,7 @@ class ClusterMember(Struct):
         had = call.weights in self.brought.values() or (self.call is not None and self.call.weights == call.weights)
         self.brought = {name: weights for name, weights in self.brought.items() if weights != call.weights}
         if self.call is None or (call.line, call.number) >= (self.call.line, self.call.number):
-            self.call, self.head = msgspec.structs.replace(call, relay=(), base=None), call.head
+            self.call, self.head = replace(call, relay=(), base=None), call.head
         now = [each for each in self.passes if (each.number, each.line) == (call.number, call.line)]
         self.passes = [each for each in self.passes if each not in now]
         names = [*call.relay, *(name for each in now for name in each.relay)]
@@ -144,7 +147,7 @@ class ClusterMember(Struct):
             return "adopt"
         return "begin" if later or call.number > newest else "drop"
 
-    def give(
+    def hold(
         self,
         call: Call,
         weights: Ref,
@@ -154,14 +157,18 @@ class ClusterMember(Struct):
         counts: tuple[int, ...] = (),
         era: int = 0,
         used: Portions = (),
-    ) -> list[Command]:
-        """Give the input of a round to the head; the owner puts a Save before these commands. counts, era, used: as in Contribution."""
+    ) -> None:
+        """Keep the input of a round for `answer`; the owner puts a Save between the two. counts, era, used: as in Contribution."""
         self.root, self.given_to, self.before = call.root, call.head, max(0, self.number)
         self.number, self.base, self.examples, self.slots, self.numbers = call.number, _digest(call), examples, slots, numbers
         self.weights, self.counts, self.era, self.used = weights, counts, era, used
         self.mixing.stop()
         self.stuck_at = None
-        return self.give_again(call)
+
+    def without_models(self) -> ClusterMember:
+        """Return the member for a checkpoint after which it makes its input again."""
+        secure = self.secure and SecureClientChannel(self.secure.slot, self.secure.bound)
+        return replace(self, weights=None, call=None, brought={}, secure=secure)
 
     def elsewhere(self, call: Call) -> list[Command]:
         """Tell the head that another cluster has this node's part of the round."""
@@ -169,8 +176,8 @@ class ClusterMember(Struct):
             Send(call.head, NoContribution(call.number, call.line, f"its part of round {call.root} is with {self.given_to}", empty=True), latest=True)
         ]
 
-    def give_again(self, call: Call) -> list[Command]:
-        """Give the input again, to a head that began anew or did not get it."""
+    def answer(self, call: Call) -> list[Command]:
+        """Give the input to the head, or again to one that began anew or did not get it."""
         assert self.weights is not None
         if call.d2d or call.evaluate == "only":
             ready = Ready(

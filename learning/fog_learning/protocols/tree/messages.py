@@ -28,7 +28,7 @@ from fog_learning.protocols.rounds.sampling import Gains, Showings
 from fog_learning.protocols.rounds.train_metrics import mean_metrics
 from fog_learning.protocols.tree.evaluation import Evaluate, EvaluationSums
 from fog_learning.protocols.tree.graphs import Kind
-from fog_learning.protocols.tree.mixing import ContactTimes, Epoch
+from fog_learning.protocols.tree.mixing import ContactTimes, Epoch, Share
 
 # -- the section `consensus` ---------------------------------------------------------------
 
@@ -344,3 +344,9 @@ class ModelWay(Catching, frozen=True, tag="ModelWay"):
     @property
     def catches_up(self) -> bool:
         return self.model.whole is not None
+
+
+MESSAGES: Final = (
+    *(Call, Lacking, PassOn, Passed, Unserved, Ready, Contribution, NoContribution, Neighbours, Settled, More, Pull, Stuck, Share),
+    *(LeanCall, Lagging, ModelWay),
+)

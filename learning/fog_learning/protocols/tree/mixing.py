@@ -25,7 +25,7 @@ from msgspec import Meta, Struct, field
 
 from fog_common.runtime.machine import Command, Handle, Ran, Ref, Run, Send
 from fog_common.wire.types import MANY, Amount, AnyFloat, Round, Wholes, Word
-from fog_learning.protocols.tree.public import PublicCopies
+from fog_learning.protocols.tree.public import PLAIN_SHARES, PublicCopies, ShareChannel
 
 MOST_MASS: Final = 2.0**53
 """Of any member."""
@@ -74,6 +74,10 @@ class Mixing(Struct):
     copies: PublicCopies | None = None
     """With compression; every epoch then has the same links, and runs to its end."""
 
+    @property
+    def channel(self) -> ShareChannel:
+        return self.copies or PLAIN_SHARES
+
     def begin(
         self,
         epoch: Epoch,
@@ -99,8 +103,7 @@ class Mixing(Struct):
         into = {"value": Handle(f"y-{named}"), "sent": Handle(f"s-{named}")}
         if before is None:
             return [Run("pair", {"weights": weights}, ("paired", *epoch), {"n": float(n)}, into)]
-        run = Run("pair", {"weights": weights, "before": before}, ("paired", *epoch), {"n": float(n), "gain": gain}, into)
-        return [run if self.copies is None else self.copies.pair(run)]
+        return [self.channel.pair({"weights": weights, "before": before}, ("paired", *epoch), {"n": float(n), "gain": gain}, into)]
 
     def extend(self, turns: int) -> list[Command]:
         """Go on until `turns` turns are done."""
@@ -130,8 +133,7 @@ class Mixing(Struct):
         match event.tag:
             case ("paired", *epoch) if tuple(epoch) == self.epoch and self.phase == "pairing":
                 self.value, self.sent = event.refs["value"], event.refs["sent"]
-                if self.copies is not None:
-                    self.copies.ran(event)
+                self.channel.ran(event)
                 return self._offer()
             case ("mixed", turn, *epoch) if tuple(epoch) == self.epoch and turn == self.turn and self.phase == "mixing":
                 self.value, self.sent = event.refs["value"], event.refs["sent"]
@@ -140,8 +142,7 @@ class Mixing(Struct):
                     self.inbox[name] = [share for share in self.inbox[name] if (share.epoch, share.turn) != (self.epoch, self.turn)]
                     self.phase, self.spoiled = "waiting", True
                     return []
-                if self.copies is not None:
-                    self.copies.ran(event)
+                self.channel.ran(event)
                 self.change, kept = event.numbers.get("change", 0.0), event.numbers
                 self.mass += sum(kept.get(f"kept{i}", 1.0) * w * (share.mass - self.mass) for i, (w, share) in enumerate(self._shares()))
                 self._forget()
@@ -192,8 +193,7 @@ class Mixing(Struct):
         numbers |= {"m": self.mass, **{f"m{i}": share.mass for i, (_, share) in enumerate(shares)}}
         if self.clip:
             numbers["clip"] = self.clip
-        run = Run("mix", refs, ("mixed", self.turn, *self.epoch), numbers, into)
-        return [run if self.copies is None else self.copies.mix(run, last=self.turn + 1 >= self.turns)]
+        return [self.channel.mix(refs, ("mixed", self.turn, *self.epoch), numbers, into, last=self.turn + 1 >= self.turns)]
 
     def _forget(self) -> None:
         """Drop the shares of the finished turn."""

@@ -1,4 +1,4 @@
-"""Compressed mixing (CHOCO-Gossip; Koloskova, Stich and Jaggi 2019, in their form that keeps three vectors). Pure.
+"""How neighbours exchange shares: whole, or compressed (CHOCO-Gossip; Koloskova, Stich and Jaggi 2019, in their form that keeps three vectors). Pure.
 
 A node's public copy x̂_i is the sum of all changes q_i that it has sent. A turn is
 
@@ -17,10 +17,11 @@ public: x̂_i; pull: s_i; sent: the coded q_i; next: the scheme of the following
 
 from __future__ import annotations
 
-from msgspec import Struct
-from msgspec.structs import replace
+from typing import ClassVar, Final
 
-from fog_common.runtime.machine import Ran, Ref, Run
+from msgspec import Struct
+
+from fog_common.runtime.machine import Handle, OpNumbers, Ran, Ref, Run, Tag
 from fog_learning.job.compression_scheme import Scheme
 
 
@@ -40,8 +41,37 @@ def usual_step(scheme: Scheme) -> float | None:
     return None
 
 
-class PublicCopies(Struct):
-    """One node's part; it turns the ops `pair` and `mix` of a Mixing into their compressed forms."""
+class ShareChannel(Struct):
+    """How a node's shares travel to its neighbours: whole. Its docstrings describe the interface."""
+
+    first_op: ClassVar[str] = "init"
+    """Makes the first model."""
+    stateless: ClassVar[bool] = True
+    """A share does not depend on earlier ones, so it still serves after `restart`."""
+
+    def restart(self, shared: Ref | None = None) -> None:
+        """Begin again with other links. shared: a model that all nodes have."""
+
+    def pair(self, refs: dict[str, Ref], tag: Tag, numbers: OpNumbers, into: dict[str, Handle]) -> Run:
+        """Return the op that makes the first share of an epoch; the arguments are those of the op `pair`."""
+        return Run("pair", refs, tag, numbers, into)
+
+    def mix(self, refs: dict[str, Ref], tag: Tag, numbers: OpNumbers, into: dict[str, Handle], last: bool) -> Run:
+        """Return the op that takes a turn's shares and makes the next one; the arguments are those of the op `mix`."""
+        return Run("mix", refs, tag, numbers, into)
+
+    def ran(self, event: Ran) -> None:
+        """Take the outputs of such an op that counts."""
+
+
+PLAIN_SHARES: Final = ShareChannel()
+
+
+class PublicCopies(ShareChannel):
+    """Sends coded changes of the node's public copy."""
+
+    first_op: ClassVar[str] = "first_reference"
+    stateless: ClassVar[bool] = False
 
     scheme: Scheme
     step: float
@@ -55,20 +85,18 @@ class PublicCopies(Struct):
     whole: bool = False
     """The changes of the present turn are uncompressed."""
 
-    def anew(self, shared: Ref | None = None) -> PublicCopies:
-        """Copies for other links. shared: a model that all nodes have."""
-        return PublicCopies(self.scheme, self.step, self.seed, shared)
+    def restart(self, shared: Ref | None = None) -> None:
+        self.public, self.pull, self.whole = shared, None, False
 
-    def pair(self, run: Run) -> Run:
+    def pair(self, refs: dict[str, Ref], tag: Tag, numbers: OpNumbers, into: dict[str, Handle]) -> Run:
         self.whole = self.public is None
-        return replace(run, op="public_pair", refs=run.refs | self._refs(), numbers=run.numbers | {"scheme": self._scheme(), "seed": self.seed})
+        return Run("public_pair", refs | self._refs(), tag, numbers | {"scheme": self._scheme(), "seed": self.seed}, into)
 
-    def mix(self, run: Run, last: bool) -> Run:
-        numbers = run.numbers | {"step": self.step, "scheme": self._scheme(), "next": "" if last else str(self.scheme), "seed": self.seed}
-        return replace(run, op="public_mix", refs=run.refs | self._refs(), numbers=numbers)
+    def mix(self, refs: dict[str, Ref], tag: Tag, numbers: OpNumbers, into: dict[str, Handle], last: bool) -> Run:
+        numbers = numbers | {"step": self.step, "scheme": self._scheme(), "next": "" if last else str(self.scheme), "seed": self.seed}
+        return Run("public_mix", refs | self._refs(), tag, numbers, into)
 
     def ran(self, event: Ran) -> None:
-        """Take over the outputs of an op that counts."""
         self.public, self.seed = event.refs["public"], self.seed + 1
         if "pull" in event.refs:
             self.pull, self.whole = event.refs["pull"], False

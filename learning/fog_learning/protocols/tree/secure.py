@@ -1,160 +1,139 @@
-"""A cluster with secure aggregation. Its trainers only report that they are Ready, and their masked sum then counts as one input.
+"""The secure forms of a cluster's channels (ADR 66). Trainers only report that they are Ready, and their masked sum then counts as one input.
 
-Members that head clusters themselves send their means as usual.
+Members that head clusters themselves send their means as usual, through the plain or compressed channel inside the secure one.
 """
 
 from __future__ import annotations
 
-from msgspec import UNSET
-from msgspec.structs import replace
+from collections.abc import Iterable, Mapping, Sequence
 
-from fog_common.runtime.machine import Command, Event, Handle, Peer, Ref, Send, Waiting
+from fog_common.runtime.machine import Command, Delivered, Event, Handle, Joined, Left, Numbers, Ran, Ref, Run, Send, Tag, Waiting, Woke
 from fog_common.wire.control.slots import Slots
+from fog_learning.compression.error_feedback import SentUpdate
 from fog_learning.core.evaluation_sums import credible
+from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.privacy import SMALLEST_GROUP
 from fog_learning.protocols.secure.channel import CUT, TOO_FEW, Abandoned, Broken, Opened, SecureClientChannel, SecureServerChannel
-from fog_learning.protocols.secure.messages import Metrics, OwnUpdate
-from fog_learning.protocols.tree.evaluation import EvaluationSums
-from fog_learning.protocols.tree.head import ClusterHead
-from fog_learning.protocols.tree.member import ClusterMember, Heard
-from fog_learning.protocols.tree.messages import Call, Contribution, Input, NoContribution, Passed, PassOn, Ready
+from fog_learning.protocols.secure.messages import KeyRequest, Metrics, OwnUpdate
+from fog_learning.protocols.tree.channel import HeadChannel, MemberChannel, Received
+from fog_learning.protocols.tree.member import ClusterMember
+from fog_learning.protocols.tree.messages import Call, Child, Contribution, Input, More, Neighbours, NoContribution, Pull, Ready
+from fog_learning.protocols.tree.mixing import Share
+from fog_learning.protocols.tree.places import Places
 
 
-class SecureHead(ClusterHead, kw_only=True):
+class SecureHeadChannel(HeadChannel):
+    """Collects the masked sum of a cluster's trainers."""
+
+    inner: HeadChannel
     secure: SecureServerChannel
-    label: int = 0
-    """Of the owner's next checkpoint within a round; the owner sets it."""
 
-    def handle(self, event: Event, now: float) -> list[Command]:
-        """Take an event that concerns the channel."""
-        return self._after(self.secure.handle(event, None if self.calling.evaluate == "only" else self.calling.weights, now), now)
+    def calls(self, calls: Mapping[str, Call], children: Mapping[str, Child], places: Places, latest: bool = True) -> list[Command]:
+        return self.inner.calls(calls, children, places, latest)
 
-    def joined(self, peer: Peer, now: float) -> list[Command]:
-        self._not_ready(peer.task)
-        return [*self.secure.joined(peer.task), *super().joined(peer, now)]
+    def take(
+        self, rules: Aggregation, name: str, update: Contribution, places: Places, like: Ref, total: Handle, tag: Tag, without: str
+    ) -> tuple[Run, Ref | None]:
+        return self.inner.take(rules, name, update, places, like, total, tag, without)
 
-    def left(self, task: str, now: float) -> list[Command]:
-        self._not_ready(task)
-        return [*super().left(task, now), *self._after(self.secure.left(task, now), now)]
-
-    def woke(self, now: float) -> list[Command]:
-        return self._after(self.secure.woke(now), now) if self.secure.busy else super().woke(now)
-
-    def wakes_at(self) -> float | None:
-        return self.secure.wakes_at() if self.secure.busy else super().wakes_at()
-
-    def deserted(self) -> bool:
-        return self.phase == "gathering" and not self.missing() and not self._can_close()
-
-    def waiting(self) -> Waiting | None:
-        if self.deserted() and (self.answers or self.empty):
-            return Waiting(f"a cluster with enough {TOO_FEW}", len(self.answers), SMALLEST_GROUP, self.empty, self.closing.opened_at)
-        return self.secure.waiting() or super().waiting()
+    def merge(self, rules: Aggregation, models: Sequence[tuple[Ref, float]], like: Ref, total: Handle | None, tag: Tag, without: str) -> Run:
+        return self.inner.merge(rules, models, like, total, tag, without)
 
     def note(self) -> str:
-        return "; ".join(filter(None, (super().note(), self.secure.note())))
+        return self.inner.note()
 
-    def _decide(self) -> None:
-        """A round opens, or has no answer yet."""
+    def masks(self, child: Child) -> bool:
+        return not child.heads
+
+    def is_masked(self, slots: Slots) -> bool:
+        """The input of a head has at least SMALLEST_GROUP slots."""
+        return len(slots) <= 1
+
+    def reset(self) -> None:
         self.secure.reset()
-        if all(child.heads for child in self.children.values()):
-            super()._decide()
-        else:
-            self.calling.d2d, self.chooser.why = False, "secure aggregation"
 
-    def _answered(self, sender: str, message: Ready | Contribution, now: float) -> list[Command]:
-        return super()._answered(sender, message, now) if sender in self.children or len(message.slots) > 1 else []
+    def collect(self, number: int, instance: tuple[int, int], label: int, ready: Mapping[str, Input], now: float) -> list[Command]:
+        return self.secure.close(number, instance, label, {name: (each.slots.members[0], each.examples) for name, each in ready.items()}, now)
 
-    def _only_reports(self, name: str) -> bool:
-        return super()._only_reports(name) or (name in self.children and not self.children[name].heads)
+    @property
+    def collecting(self) -> bool:
+        return self.secure.busy
 
-    def _trainers(self) -> dict[str, Input]:
-        """Return those that are ready. The input of a head has at least SMALLEST_GROUP slots."""
-        return {name: answer for name, answer in self.answers.items() if len(answer.slots) == 1}
+    def concerns(self, event: Event) -> bool:
+        return self.secure.concerns(event)
 
-    def _not_ready(self, name: str) -> None:
-        """An update stays on its node, so it is gone with the trainer's instance."""
-        if self.phase == "gathering" and name in self._trainers():
-            del self.answers[name]
+    def handle(
+        self, event: Event, children: Mapping[str, Child], like: Ref | None, now: float
+    ) -> tuple[list[Command], Opened | Abandoned | Broken | None]:
+        match event:
+            case Joined(peer) if peer.task in children or self.secure.named:  # one that has moved away may still hold shares
+                commands = self.secure.joined(peer.task)
+            case Left(peer):
+                commands = self.secure.left(peer.task, now)
+            case Woke():
+                commands = self.secure.woke(now)
+            case _:
+                commands = self.secure.handle(event, like, now)
+        return commands, self.secure.take_outcome()
 
-    def _can_close(self) -> bool:
-        return len(self.answers) >= SMALLEST_GROUP or len(self.answers) > len(self._trainers())
-
-    def _suffices(self, live: int) -> bool:
-        return super()._suffices(live) and self._can_close()
-
-    def _close(self, now: float) -> list[Command]:
-        self.closing.close()
-        ready = {name: (answer.slots.members[0], answer.examples) for name, answer in self._trainers().items()}
-        if len(ready) >= SMALLEST_GROUP:
-            self.phase = "averaging"
-            return self.secure.close(self.calling.number, (self.born[0], self.born[1]), self.label, ready, now)
-        if self._can_close():
-            self.answers = {name: answer for name, answer in self.answers.items() if name not in ready}
-            return super()._close(now)
-        if self.troubled and not self.missing():
-            name = min(self.troubled)
-            self.phase, self.failed = "idle", f"too few {TOO_FEW}: {name}: {self.troubled[name]}"
-        return []
-
-    def _after(self, commands: list[Command], now: float) -> list[Command]:
-        match self.secure.take_outcome():
-            case Opened() as opened:
-                return [*commands, *self._opened(opened, now)]
-            case Abandoned(dropped):
-                return [*commands, *self._call_again(dropped, now)]
-            case Broken(why):
-                self.phase, self.failed = "idle", f"secure aggregation failed: {why}"
-        return commands
-
-    def _call_again(self, dropped: dict[str, str], now: float) -> list[Command]:
-        self.phase = "gathering"
-        for name in [name for name in self.answers if name in dropped or name not in self.children]:
-            self._not_ready(name)
-        self.troubled |= {name: why for name, why in dropped.items() if why}
-        self.called = tuple(sorted({*self.called, *(name for name, child in self.children.items() if not child.heads and name not in self.left_out)}))
-        return [*(Send(name, self.calling.message(name)) for name in self.missing() if name in self.children), *self._close_if_ready(now)]
-
-    def _opened(self, opened: Opened, now: float) -> list[Command]:
-        trainers, first, calling = self._trainers(), opened.members[0], self.calling
-        slots, examples = (
-            Slots.of(*(trainers[name].slots.members[0] for name in opened.members)),
-            sum(trainers[name].examples for name in opened.members),
-        )
-        evaluation = EvaluationSums((opened.metrics.evaluation,)) if opened.metrics.evaluation else UNSET
-        heads = {name: answer for name, answer in self.answers.items() if name not in trainers}
-        self.troubled |= opened.declined
-        self._record_attendance({*heads, *opened.members}, now)
-        self.answers = heads | {first: Input(slots, examples, opened.metrics.training, evaluation=evaluation)}
-        if heads and opened.weights is not None:
-            mean, total = Contribution(calling.number, calling.line, opened.weights, examples, slots), Handle(f"sum{calling.number}-{self.opening}")
-            return [self.intake.take(first, mean, calling.like, total, ("added", calling.number, self.opening, first), ""), *self._average(now)]
-        self._end(opened.weights or calling.like)
-        assert self.agreed is not None
-        self.agreed = replace(self.agreed, members=len(opened.members))
-        return []
-
-    def _end(self, weights: Ref) -> None:
+    def totals(self, inputs: Iterable[Input]) -> Numbers:
         """The cut values of the clusters add up, while all other metrics are means."""
-        super()._end(weights)
-        assert self.agreed is not None
-        if cut := sum(count for answer in self.answers.values() if credible(count := answer.numbers.get(CUT, 0.0), 0.0)):
-            self.agreed = replace(self.agreed, numbers={**self.agreed.numbers, CUT: cut})
+        counts = [each.numbers.get(CUT, 0.0) for each in inputs]
+        total = sum(count for count in counts if credible(count, 0.0))
+        return {CUT: total} if total else {}
+
+    def wakes_at(self) -> float | None:
+        return self.secure.wakes_at()
+
+    def waiting(self, deserted: bool, answers: int, empty: tuple[str, ...], since: float) -> Waiting | None:
+        if deserted and (answers or empty):
+            return Waiting(f"a cluster with enough {TOO_FEW}", answers, SMALLEST_GROUP, empty, since)
+        return self.secure.waiting()
+
+    def problems(self) -> str:
+        return self.secure.note()
 
 
-class SecureMember(ClusterMember, kw_only=True):
-    """A trainer, which gives its update to the channel alone."""
+class SecureMemberChannel(MemberChannel):
+    """Holds a trainer's update back, so that it leaves the node only masked."""
 
+    inner: MemberChannel
     secure: SecureClientChannel
 
-    def give_again(self, call: Call) -> list[Command]:
-        if call.d2d or call.model:
-            why = "secure aggregation needs a cluster that is vertical and not compressed"
-            return [Send(call.head, NoContribution(call.number, call.line, why, empty=True), latest=True)]
-        metrics = Metrics(self.numbers, self.evaluation.parts[0] if self.evaluation else {})
-        self.secure.hold(OwnUpdate(call.number, self.base, self.examples, metrics), None if call.evaluate == "only" else self.weights, call.weights)
-        return [Send(call.head, Ready(call.number, call.line, self.examples, self.slots), keep=call.root)]
+    @property
+    def stateless(self) -> bool:
+        return self.inner.stateless
 
-    def hear(self, sender: str, message: Heard, now: float) -> list[Command]:
-        """It passes models on, but never averages with its neighbours."""
-        return super().hear(sender, message, now) if isinstance(message, Passed | PassOn) else []
+    def receive(self, event: Event, member: ClusterMember, now: float) -> Received:
+        match event:
+            case Delivered(sender, KeyRequest() as request) if not member.obeys(sender, request):
+                return []
+            case Delivered(sender, Neighbours() | More() | Pull() | Share() as message) if member.obeys(sender, message):
+                return []  # averaging with its neighbours would show them the update
+        commands = self.secure.handle(event)
+        return self.inner.receive(event, member, now) if commands is None else commands
+
+    def repeat(self, call: Call) -> SentUpdate | None:
+        return self.inner.repeat(call)
+
+    def skip(self, call: Call, tag: Tag) -> Run | None:
+        return self.inner.skip(call, tag)
+
+    def encode(self, call: Call, trained: Ref, tag: Tag, examples: int, numbers: Numbers) -> Run | None:
+        return self.inner.encode(call, trained, tag, examples, numbers)
+
+    def encoded(self, call: Call, event: Ran, now: float) -> SentUpdate:
+        return self.inner.encoded(call, event, now)
+
+    def answer(self, call: Call, member: ClusterMember) -> list[Command]:
+        if call.d2d or call.model:
+            reason = "secure aggregation needs a cluster that is vertical and not compressed"
+            return [Send(call.head, NoContribution(call.number, call.line, reason, empty=True), latest=True)]
+        metrics = Metrics(member.numbers, member.evaluation.parts[0] if member.evaluation else {})
+        trained = None if call.evaluate == "only" else member.weights
+        self.secure.hold(OwnUpdate(call.number, member.base, member.examples, metrics), trained, call.weights)
+        return [Send(call.head, Ready(call.number, call.line, member.examples, member.slots), keep=call.root)]
+
+    def measure(self, numbers: Numbers) -> list[Command]:
+        """The node's heartbeats would carry its loss."""
+        return []

@@ -51,16 +51,13 @@ def known_links(costs: LinkCosts, links: Sequence[NodeLink]) -> LinkCosts:
 
 
 class Comparison(Struct, frozen=True):
-    """Costs of one round for the members of a cluster, both ways: seconds, joules, bytes over the uplink (up and down).
+    """Costs of one round for the members of a cluster: joules with d2d, and both ways the bytes over the uplink (up and down).
 
     d2d: the cheaper way; why: the reason, for a person.
     """
 
     d2d: bool
     why: str
-    vertical_s: float
-    d2d_s: float
-    vertical_j: float
     d2d_j: float
     vertical_up_bytes: int
     d2d_up_bytes: int
@@ -97,7 +94,7 @@ def choose(graph: Graph, turns: int, size_bytes: int, costs: LinkCosts, objectiv
     }[objective]
     d2d = mine < other
     why = f"{objective}: d2d {mine:.3g} {unit} ({turns} turn{'' if turns == 1 else 's'} on {links // 2} links), vertical {other:.3g} {unit}"
-    return Comparison(d2d, why, 2 * up_s, d2d_s, vertical_j, d2d_j, vertical_bytes, d2d_bytes)
+    return Comparison(d2d, why, d2d_j, vertical_bytes, d2d_bytes)
 
 
 class Chooser(Struct):

@@ -107,7 +107,9 @@ class Uplink(Struct):
                     commands.append(Send(SERVER, self._named(update), latest=True))
                 case _:
                     if isinstance(command, Run | Cancel):
-                        self.ops = [tag for tag in self.ops if tag != command.tag] + [command.tag] * isinstance(command, Run)
+                        self.ops = [tag for tag in self.ops if tag != command.tag]
+                    if isinstance(command, Run):
+                        self.ops.append(command.tag)
                     commands.append(command)
         return commands
 
@@ -142,6 +144,8 @@ class Uplink(Struct):
 
 
 class AsyncAggregator(Aggregator, kw_only=True):
+    """An aggregator that can take turns with the root, and passes the calls for a federated evaluation down."""
+
     uplink: Uplink
 
     def step(self, event: Event, now: float) -> list[Command]:
@@ -151,6 +155,8 @@ class AsyncAggregator(Aggregator, kw_only=True):
 
 
 class AsyncLeaf(Leaf, kw_only=True):
+    """A trainer that can take turns with the root, and evaluates the root's models beside its rounds."""
+
     uplink: Uplink
     declined: tuple[str, Line] = ("", ())
     """The head and the turn of the last call that this trainer declined because it had changed its cluster."""

@@ -67,6 +67,6 @@ def test_a_round_whose_updates_are_all_refused_stays_open() -> None:
 def test_a_lost_member_without_data_is_awaited_whatever_its_role_is_called() -> None:
     hub, leaf = Peer("h", "hub", -1, "pi-1", "s", "edge", parent="top"), Peer("l", "leaf", 0, "pi-2", "s", "thing", parent="top")
     head = head_of(hub, leaf)
-    head.left("h", 1.0)
-    head.left("l", 1.0)
+    head.left(hub, 1.0)
+    head.left(leaf, 1.0)
     assert head.awaited.until == {"h": 31.0}
