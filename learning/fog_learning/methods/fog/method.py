@@ -47,6 +47,8 @@ from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.core.method import LOSS, RATING, Method, ModelFacts, Role, ledger_of
 from fog_learning.core.op_table import rows
 from fog_learning.features.aggregation import refuse_rule
+from fog_learning.features.compression import check_compression
+from fog_learning.features.strategy import check_server_step
 from fog_learning.features.train_options import idle_in_one_step
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.ineffective_keys import Idle, refuse_idle
@@ -88,7 +90,7 @@ from fog_learning.protocols.tree.messages import MESSAGES, Consensus
 from fog_learning.protocols.tree.mixing import Mixing
 from fog_learning.protocols.tree.places import Places
 from fog_learning.protocols.tree.tradeoff import Chooser
-from fog_learning.strategies.commands import ServerStrategy, check_strategy
+from fog_learning.strategies.commands import ServerStrategy
 
 
 def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
@@ -194,7 +196,7 @@ def check(job: JobFile, plan: Struct) -> None:
         _check_secure(job, plan)
     sharing.check_sharing(job)
     _check_compression(job, plan)
-    check_strategy(job, plan)
+    check_server_step(job, plan)
     if job.strategy is not UNSET:
         refuse_idle(
             plan, "method", ("deep",), "a strategy makes the whole next model of the whole mean, but most rounds would have no mean of these blocks"
@@ -262,7 +264,7 @@ def _check_compression(job: JobFile, plan: Plan) -> None:
         raise ConfigError(
             f"compression.{key}: a majority of the clusters' votes is not the majority of the nodes; name a codec, e.g. {{ternary: 0.01}}"
         )
-    compression.check_compression(compression.checked_auto(job))
+    check_compression(job)
     refuse_idle(plan, "method", ("deep",), "compression encodes the change of the whole model")
     refuse_idle(plan, "method", ("movement",), "moved examples count in one update only, but compression carries a late update over to the next")
     if plan.mode == "d2d" and plan.compressed == "all":
@@ -414,7 +416,6 @@ METHOD = Method(
         *sharing.OPS,
     ),
     root="server",
-    contacts=True,
     build=build,
     sections=("data", "train", "participation", "rounds", "stragglers", "aggregation", "evaluation", "topology", "compression"),
     rows=("arrive", "shared"),
@@ -422,12 +423,8 @@ METHOD = Method(
     check=check,
     idle=idle,
     preflight=preflight,
-    autoencoders=True,
-    side_heads=True,
-    learners=True,
-    strategies=True,
     variant=variant,
-)
+).with_inferred_support()
 COMPRESSED = METHOD.holding(compression.CODING_COPIES, "server", "aggregator", "trainer")
 SECURE, SECURE_COMPRESSED = secure_variant(METHOD), secure_variant(COMPRESSED)
 ASYNCHRONOUS = asynchronous(METHOD)

@@ -167,20 +167,16 @@ METHOD = Method(
         *rows("pair", "mix", "settle", "sketch", "spread", "first_reference", "public_pair", "public_mix"),
     ),
     root="observer",
-    contacts=True,
     build=build,
     sections=("data", "train", "aggregation", "evaluation", "compression"),
     headline=(RATING, LOSS),
     check=check,
     idle=idle,
-    autoencoders=True,
-    side_heads=True,
-    learners=True,
     variant=variant,
     refuses={
         **dict.fromkeys(("server_optimizer", "strategy"), "has no server and no common model, but only weighted means among neighbours"),
         "sampling": "has no server that calls some of the nodes, and its mixing weights keep the mean only if all neighbours take part",
         "asynchrony": "keeps the mean of the models only because both ends of a link mix the models of the same turn",
     },
-)
+).with_inferred_support()
 COMPRESSED = METHOD.holding(CODING_COPIES, "peer")

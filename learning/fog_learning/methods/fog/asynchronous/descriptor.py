@@ -19,6 +19,7 @@ from msgspec.structs import asdict, replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.method import Method
+from fog_learning.features.asynchrony import check_buffer
 from fog_learning.job.ineffective_keys import refuse_idle
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fog.aggregator import Aggregator
@@ -85,5 +86,5 @@ def check(synchronous: Method, job: JobFile, plan: Struct) -> None:
                 "set compressed: root"
             )
         plan = replace(plan, compressed="all")
-    buffered.check_buffer(job, plan)
+    check_buffer(job, plan)
     synchronous.check(_below_the_root(job), plan)
