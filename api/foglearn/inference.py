@@ -19,7 +19,8 @@ from fog_common.runtime.delivery.ingress_sessions import HEAD, in_session
 from fog_common.sealing.sealer import UNKNOWN_KEY, FrameKey, Sealer
 from fog_common.sealing.signed_tables import USER_WRAPPING
 from fog_common.transfer.blobs import MemoryBlobs
-from fog_common.transfer.endpoint import Address, Arrived, Content, Endpoint, LetterRefused, PublishFrame, TransferLimits
+from fog_common.transfer.endpoint import Endpoint
+from fog_common.transfer.messages import Address, Arrived, Content, LetterRefused, PublishFrame, TransferLimits
 from fog_common.wire import topics
 from fog_common.wire.api.inference import InferenceRoute, InferenceTarget
 from fog_common.wire.api.requests import OpenInference

@@ -27,7 +27,7 @@ from fog_common.runtime.checkpoints.record import Record
 from fog_common.runtime.effects import Compute, Persist, Withdraw
 from fog_common.runtime.personalised_models import KEEP
 from fog_common.runtime.serving_events import Respond
-from fog_common.transfer.endpoint import PublishFrame
+from fog_common.transfer.messages import PublishFrame
 from fog_common.wire.control.messages import DesiredJob, Profile, WorkerState
 from fog_coordinator.placement.simple import data_task
 from fog_learning.core.backend import Backend

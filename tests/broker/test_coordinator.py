@@ -21,7 +21,8 @@ from fog_common.errors import ConfigError, FogError
 from fog_common.runtime.effects import RESULT, Result
 from fog_common.runtime.machine import Blob, RoundRecord
 from fog_common.transfer.blobs import MemoryBlobs
-from fog_common.transfer.endpoint import Acked, Address, BlobMeta, Content, Endpoint, PublishFrame
+from fog_common.transfer.endpoint import Endpoint
+from fog_common.transfer.messages import Acked, Address, BlobMeta, Content, PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Announce, Desired, Presence, Profile

@@ -219,7 +219,7 @@ def test_a_node_sees_when_somebody_says_that_it_is_gone(fleet: Fleet) -> None:
 def test_the_largest_packet_is_told(fleet: Fleet) -> None:
     broker = fleet.start("lan.conf")
     bus, _ = fleet.connect(broker, "pi-1")
-    assert bus.max_payload == 2_000_000 - 1024
+    assert bus.line.max_payload == 2_000_000 - 1024
 
 
 # -- quotas --------------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Protocol
@@ -10,29 +11,27 @@ import pytest
 
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig, Bus, BusEvent, Connected, Disconnected, Received, Will
-from fog_common.bus.memory import MemoryBroker, MemoryBus, matches
 from fog_common.bus.mqtt import MqttBus
 from fog_common.errors import TooLarge
 from foglearn.fleet.broker import Broker, find_mosquitto
 from support.broker import Inbox, needs, start_nats
+from support.memory_bus import MemoryBroker, MemoryBus, matches
 
 AT_ONCE = {"first_s": 0.05, "cap_s": 0.2}
 
 
 class AnyBus(Bus, Protocol):
-    handler_errors: int
-
     @property
     def queued_bytes(self) -> int: ...
     @property
     def dropped(self) -> int: ...
-    def abandon(self) -> None: ...
 
 
 class Rig(Protocol):
     max_payload: int
 
     def bus(self, client_id: str, on_event: Callable[[BusEvent], None], will: Will | None = None, **options: Any) -> AnyBus: ...
+    def crash(self, bus: Any) -> None: ...
     def stop(self) -> None: ...
     def start(self) -> None: ...
 
@@ -45,6 +44,9 @@ class MemoryRig:
 
     def bus(self, client_id: str, on_event: Callable[[BusEvent], None], will: Will | None = None, *, seat: str = "", **options: Any) -> AnyBus:
         return MemoryBus(self.broker, client_id, on_event, will, **options)  # its names are seats
+
+    def crash(self, bus: MemoryBus) -> None:
+        bus.abandon()
 
     def stop(self) -> None:
         self.broker.stop()
@@ -65,6 +67,10 @@ class MqttRig:
         config = BrokerConfig(host=self.broker.host, port=self.broker.port, max_payload_bytes=self.max_payload)
         self.buses.append(MqttBus(config, client_id, on_event, will, backoff=Backoff(**AT_ONCE), **options))
         return self.buses[-1]
+
+    def crash(self, bus: MqttBus) -> None:
+        """End the connection without a DISCONNECT."""
+        bus._connection._client.socket().shutdown(socket.SHUT_RDWR)  # type: ignore[union-attr]
 
     def stop(self) -> None:
         self.broker.kill()
@@ -163,7 +169,7 @@ def test_the_will_speaks_after_a_crash_and_not_after_a_close(rig: Rig) -> None:
     crashed, _ = up(rig, "crashed", will=Will(topic="will/crashed", payload=b"offline", retain=False))
     closed, _ = up(rig, "closed", will=Will(topic="will/closed", payload=b"offline", retain=False))
     closed.close()
-    crashed.abandon()
+    rig.crash(crashed)
     assert inbox.next(Received) == Received("will/crashed", b"offline")
     bob, _ = up(rig, "bob")
     bob.publish("mark", b"end", 1)
@@ -259,7 +265,7 @@ def test_a_handler_that_raises_ends_nothing(rig: Rig, caplog: pytest.LogCaptureF
     ada.publish("a", b"end", 1)
     assert inbox.until(b"end") == [b"one"]
     ada.close()
-    assert ada.handler_errors >= 3
+    assert caplog.text.count("handler failed on") >= 3
 
 
 def test_a_handler_may_publish_and_subscribe(rig: Rig) -> None:

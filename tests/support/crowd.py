@@ -103,8 +103,8 @@ class Crowd:
         match event:
             case Connected():
                 member.core.on_connected(now)
-            case Disconnected(why):
-                member.core.on_disconnected(now, why)
+            case Disconnected():
+                member.core.on_disconnected()
             case Received(topic, payload, retain):
                 message = messages.decode(payload)
                 if not (retain and isinstance(message, Presence) and message.online):

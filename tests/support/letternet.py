@@ -15,7 +15,8 @@ from fog_common.crypto.cipher import KEY_BYTES
 from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.sealing.sealer import FrameKey, Sealer, job_key
 from fog_common.transfer.blobs import MemoryBlobs
-from fog_common.transfer.endpoint import Acked, Address, Arrived, BlobMeta, Content, Endpoint, Letter, LetterRefused, PublishFrame, TransferLimits
+from fog_common.transfer.endpoint import Endpoint
+from fog_common.transfer.messages import Acked, Address, Arrived, BlobMeta, Content, Letter, LetterRefused, PublishFrame, TransferLimits
 from fog_common.wire import topics
 from fog_common.wire.types import CipherName
 

@@ -15,7 +15,8 @@ from fog_common.runtime.effects import Compute, Listen, Persist, Raised
 from fog_common.runtime.host.host import Host
 from fog_common.runtime.machine import Command, Event, Machine, PassedRows, Peer, Ref, RowMessage
 from fog_common.runtime.refs import BlobTable, Refs
-from fog_common.transfer.endpoint import Address, Arrived, Content, Endpoint, LetterRefused, PublishFrame
+from fog_common.transfer.endpoint import Endpoint
+from fog_common.transfer.messages import Address, Arrived, Content, LetterRefused, PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_sim.disk import JobDisk

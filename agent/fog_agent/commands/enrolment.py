@@ -100,9 +100,9 @@ class Asking:
     def __exit__(self, *_: object) -> None:
         self._bus.close()
 
-    def answer(self, patience_s: float = ANSWER_S) -> EnrolAnswer:
+    def answer(self) -> EnrolAnswer:
         """The checked answer with a certificate. Refused; Unreachable, after which the same key may ask again."""
-        deadline, connected = time.monotonic() + patience_s, False
+        deadline, connected = time.monotonic() + ANSWER_S, False
         why = f"the broker at {self._where} does not answer"
         while (left_s := deadline - time.monotonic()) > 0:
             try:

@@ -252,7 +252,7 @@ class AgentCore:
         self._probe.on_connected(max_payload)
         self._max_payload, self._connected_at = max_payload, now
 
-    def on_disconnected(self, now: float, why: str = "") -> None:
+    def on_disconnected(self) -> None:
         """The connection is lost: workers go on, and a drain waits for the broker, up to its limit."""
         self._herald.on_disconnected()
         self._probe.on_disconnected()
@@ -357,14 +357,12 @@ class AgentCore:
         else:
             self._effects.append(Say(f"this warning has ended: {self._warnings.pop(subject)}"))
         self.profile = replace(self.profile, warnings=tuple(self._warnings.values())[:MOST_WARNINGS])
-        if self.connected:
-            self._herald.announce_by(now + COALESCE_S)
+        self._herald.profile_changed(now)
 
     def on_renewed(self, profile: Profile, now: float) -> None:
         """Announce a changed profile, such as one with a new certificate."""
         self.on_profile(profile)
-        if self.connected:
-            self._herald.announce_by(now + COALESCE_S)
+        self._herald.profile_changed(now)
 
     def on_contents(self, contents: tuple[Contents, ...], now: float) -> None:
         """The data sets of this node were opened."""
@@ -375,8 +373,7 @@ class AgentCore:
             replace(private, name=each.name) if each.name in self._supervisor.limits.policy.privacy_budgets else each for each in contents
         )
         self.profile = replace(self.profile, contents=contents)
-        if self.connected:
-            self._herald.announce_by(now + COALESCE_S)
+        self._herald.profile_changed(now)
 
     def _learn(self, now: float, **figures: float | None) -> None:
         """Take figures into the profile, and announce those that are new or differ by a tenth."""
@@ -387,8 +384,7 @@ class AgentCore:
                 news[name] = figure
         if news:
             self.profile = replace(self.profile, **news)
-            if self.connected:
-                self._herald.announce_by(now + COALESCE_S)
+            self._herald.profile_changed(now)
 
     def _link_changed(self, now: float) -> None:
         if (refusal := self.link.count.refusal) != self._supervisor.month_refusal:

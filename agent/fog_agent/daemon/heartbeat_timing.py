@@ -94,6 +94,11 @@ class Herald:
         """Send a heartbeat soon, with all changes until then."""
         self.beat_by(now + COALESCE_S)
 
+    def profile_changed(self, now: float) -> None:
+        """Send an announcement soon, with all changes until then."""
+        if self.connected:
+            self.announce_by(now + COALESCE_S)
+
     def announces(self, now: float) -> bool:
         """Whether an announcement is due now; it counts as made."""
         due = self.connected and self._announce_at is not None and now >= self._announce_at

@@ -87,8 +87,8 @@ class AgentExchange:
                 self._core.on_connected(now, max_payload)
                 if event.barred:
                     self._core.on_shut_out("the broker refuses it every topic, as it does for a revoked node", now)
-            case Disconnected(why):
-                self._core.on_disconnected(now, why)
+            case Disconnected():
+                self._core.on_disconnected()
                 if event.revoked:
                     self._core.on_shut_out("the broker reports that its certificate is revoked", now)
             case Received(topic, payload, retain):

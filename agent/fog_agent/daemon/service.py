@@ -67,10 +67,9 @@ class Daemon:
         workers: Workers,
         gauges: Gauges,
         profile: Callable[[], Profile],
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._config, self._core, self._exchange, self._inbox, self._bus = config, core, exchange, inbox, bus
-        self._state, self._workers, self._gauges, self._profile, self._clock = state, workers, gauges, profile, clock
+        self._state, self._workers, self._gauges, self._profile = state, workers, gauges, profile
         self._assignments = AssignmentFiles(state.folder, config.fleet, config.node)
         self._ledgers = LedgerWatch(config, state.folder)
         self._traffic_file = TrafficFile(state.folder)
@@ -87,8 +86,8 @@ class Daemon:
     def run(self) -> int:
         """Until SIGTERM and the end of the drain. 0."""
         config = self._config
-        self._measure_link(self._clock())
-        self._core.on_start(self._assignments.read(), self._clock())
+        self._measure_link(time.monotonic())
+        self._core.on_start(self._assignments.read(), time.monotonic())
         self._keep_link_terms()
         self._bus.subscribe(*self._exchange.filters, qos=1)
         self._bus.start()
@@ -96,8 +95,8 @@ class Daemon:
         log.info("started node=%s tier=%s site=%s pid=%d", config.node, config.tier, config.site, os.getpid())
         try:
             while not self._left:
-                item = self._inbox.next(self._wake_at() - self._clock())
-                now = self._clock()
+                item = self._inbox.next(self._wake_at() - time.monotonic())
+                now = time.monotonic()
                 if item is not None:
                     self._handle(item, now)
                 at = self._core.next_timer()
@@ -109,7 +108,7 @@ class Daemon:
         finally:
             self._workers.kill_all()
             self._bus.close(self._exchange.farewell)
-            self._measure_link(self._clock())
+            self._measure_link(time.monotonic())
             self._traffic_file.save(self._core.link.count.traffic, stopped=self._left)
             self._state.close()
         log.info("stopped node=%s", config.node)
@@ -175,7 +174,7 @@ class Daemon:
     # -- time --------------------------------------------------------------------------------
 
     def _wake_at(self) -> float:
-        times = (self._clock() + LONGEST_SLEEP_S, self._core.next_timer(), self._sample_at, self._pulse.next_at)
+        times = (time.monotonic() + LONGEST_SLEEP_S, self._core.next_timer(), self._sample_at, self._pulse.next_at)
         return min(time for time in times if time is not None)
 
     def _keep_house(self, now: float, due: bool) -> None:
@@ -194,7 +193,7 @@ class Daemon:
             self._workers.throttle(self._governor.throttle(now, 60 * local.tm_hour + local.tm_min, gauges))
             self._core.on_warning("training", self._governor.warning(gauges), now)
             often = 1.0 if resident and limited else self._config.heartbeat_s
-            self._sample_at = now + (min(often, self._gauges.period_s) if measures else often)
+            self._sample_at = now + (min(often, self._gauges.meter.period_s) if measures else often)
         if now >= self._expire_at:
             self._expire_at = now + EXPIRE_S
             if stored_models(self._state.folder):

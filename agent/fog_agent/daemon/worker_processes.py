@@ -30,10 +30,10 @@ from fog_agent.daemon.supervised_job import exit_reason
 from fog_agent.daemon.supervisor import CANNOT_START
 from fog_agent.shared import pipe, withheld_errors
 from fog_agent.shared.config import AgentConfig
-from fog_agent.shared.error_filter import is_private
 from fog_agent.shared.hardware_probes import memory_bytes, on_sd_card
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.shared.pipe_frames import UNFIT, Assign, LinkTerms, State, Stop, Throttle, WorkerSetup
+from fog_agent.shared.policy import is_private
 from fog_agent.shared.spawner_connection import Forked
 from fog_common.bus.base import LinkStats
 from fog_common.disclosure import SEE_CHECK, without_values

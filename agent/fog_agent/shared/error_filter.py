@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from typing import Final
 
 from msgspec import UNSET, UnsetType
 
 from fog_agent.shared.pipe_frames import WorkerSetup
+from fog_agent.shared.policy import is_private
 from fog_common.disclosure import SEE_CHECK, as_problem
 from fog_common.identity.interfaces import Keys
 from fog_common.sealing.error_details import MAX_ERRORS, MAX_LENGTH, new_reference, sealed_details
@@ -17,12 +17,6 @@ from fog_common.wire.text import printable
 
 SHORT_LENGTH: Final = 300
 """Characters of a text that the coordinator must find again, although reports cut long ones."""
-
-
-def is_private(job: DesiredJob, budgets: Collection[str]) -> bool:
-    """Whether the errors and the log of this job must hold nothing from the rows when they leave. A job that serves reads no data set."""
-    privacy = job.spec.get("privacy")
-    return job.deployment is None and bool(budgets or (isinstance(privacy, dict) and privacy.get("dp")))
 
 
 class ErrorFilter:

@@ -21,7 +21,7 @@ A key that is left out allows all, except `capture` and `modules`. The last alon
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from fnmatch import fnmatchcase
 from typing import Annotated, Any, Final
 
@@ -242,6 +242,12 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         keys, digests = len(self.modules.keys), len(self.modules.digests)
         trusted = [f"modules of {keys} key(s) and {digests} digest(s)"] if keys or digests else []
         return "; ".join([*(said or ["all jobs of the coordinator"]), *trusted])
+
+
+def is_private(job: DesiredJob, budgets: Collection[str]) -> bool:
+    """Whether the errors and the log of this job must hold nothing from the rows when they leave. A job that serves reads no data set."""
+    privacy = job.spec.get("privacy")
+    return job.deployment is None and bool(budgets or (isinstance(privacy, dict) and privacy.get("dp")))
 
 
 def roles_on(desired: DesiredJob, node: str) -> set[str]:

@@ -29,7 +29,6 @@ class Forked:
 
     def __init__(self, path: str, sock: socket.socket, log_fd: int) -> None:
         self._line = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self._code: int | None = None
         self._line.settimeout(START_TIMEOUT_S)
         try:
             _connect(self._line, path)

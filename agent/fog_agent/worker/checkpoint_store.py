@@ -31,7 +31,7 @@ from fog_agent.worker.durable_folder import DurableFolder
 from fog_agent.worker.task_log_folder import LogFolder
 from fog_common.buffers import MappedFile, content_digest, map_file
 from fog_common.errors import WireError
-from fog_common.files.spill_to_disk import RESERVED_BYTES, spare_disk_bytes
+from fog_common.files.spill_to_disk import spare_disk_bytes
 from fog_common.runtime.checkpoints import record as checkpoints
 from fog_common.runtime.checkpoints.index import CheckpointIndex, kept
 from fog_common.runtime.checkpoints.record import Record
@@ -97,7 +97,6 @@ class CheckpointThread:
 
 log = logging.getLogger(__name__)
 
-OWN_BYTES: Final = RESERVED_BYTES
 _BLOB: Final = re.compile(r"[0-9a-f]{64}")
 _RECORD: Final = re.compile(r"(-1|[0-9]+)\.(?:save|replica)")
 _TASK: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,95}")
@@ -132,7 +131,7 @@ class CheckpointStore:
             with self._mapping, open(f"{self._blobs}/{digest}", "rb") as file:
                 self._mapped.add(digest)
                 return map_file(file)
-        except (FileNotFoundError, OSError):
+        except OSError:
             return None
 
     def log(self, task: str) -> LogFolder:
@@ -254,12 +253,12 @@ class CheckpointStore:
                 self._right.discard(name)
 
 
-def save_seconds(folder: Path, tries: int = 6) -> float | None:
+def save_seconds(folder: Path) -> float | None:
     """Fixed cost of a durable Save on the disk of this folder: the fastest of a few with one small blob. None if the disk refuses them."""
     times = []
     with suppress(OSError), TemporaryDirectory(dir=folder) as scratch:
         store = CheckpointStore(scratch, "trial")
-        for label in range(tries):
+        for label in range(6):
             record = Record("trial", "trial", label, 0.0, b"", b"", b"", (Blob(f"{label:064x}", 1),))
             began = time.perf_counter()
             store.write(record, False, lambda _: memoryview(b"0"))

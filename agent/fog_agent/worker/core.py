@@ -24,8 +24,9 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from fog_agent.shared.error_filter import ErrorFilter, is_private
+from fog_agent.shared.error_filter import ErrorFilter
 from fog_agent.shared.pipe_frames import State, WorkerSetup
+from fog_agent.shared.policy import is_private
 from fog_agent.worker import hosting
 from fog_agent.worker.checkpoint_queue import CheckpointQueue
 from fog_agent.worker.counters import UsageCounter, WorkerFigures
@@ -40,8 +41,8 @@ from fog_common.runtime.effects import Changed, Compute, Listen, Persist, Raised
 from fog_common.runtime.host.host import Host
 from fog_common.runtime.machine import Numbers
 from fog_common.runtime.serving_events import Respond
-from fog_common.transfer.endpoint import PublishFrame
 from fog_common.transfer.frame_sizes import LinkRates
+from fog_common.transfer.messages import PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.fragments import smallest
@@ -212,7 +213,7 @@ class WorkerCore:
         assert self.desired is not None
         setup = self.setup
         try:
-            host = hosting.host_of(setup, self.desired, prepared, self._table_trust.sealer)
+            host = hosting.open_host(setup, self.desired, prepared, self._table_trust.sealer)
         except FogError as error:
             self.on_refused(now, (problem_of(error, reads_rows=False),))
             return

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from fog_common.buffers import is_large, pieces
-from fog_common.system.durable_files import adopt
+from fog_common.system.durable_files import adopt, sync_folder
 
 SPARES: Final = 8
 SPARE_BYTES: Final = 64 << 20
@@ -60,11 +60,7 @@ class DurableFolder:
             os.close(fd)
 
     def sync(self) -> None:
-        fd = os.open(self._path, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        sync_folder(self._path)
         self._unsynced.clear()
 
     def remove(self, name: str) -> None:

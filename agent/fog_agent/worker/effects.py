@@ -7,7 +7,7 @@ from msgspec import Struct
 from fog_agent.shared.pipe_frames import State
 from fog_common.runtime.effects import Compute, Persist, Withdraw
 from fog_common.runtime.serving_events import Respond
-from fog_common.transfer.endpoint import PublishFrame
+from fog_common.transfer.messages import PublishFrame
 from fog_common.wire.control.messages import DesiredJob
 
 

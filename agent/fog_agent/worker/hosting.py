@@ -24,13 +24,14 @@ from fog_common.runtime.effects import Compute
 from fog_common.runtime.host.host import Host
 from fog_common.runtime.machine import Numbers, OpNumbers, Peer
 from fog_common.runtime.personalised_models import MESSAGES, OwnTerms
-from fog_common.runtime.refs import BlobTable, Codec, Disk, Refs
+from fog_common.runtime.refs import BlobTable, Disk, Refs
 from fog_common.sealing.sealer import Sealer
 from fog_common.transfer.blobs import Space
-from fog_common.transfer.endpoint import Address, Endpoint, TransferLimits
+from fog_common.transfer.endpoint import Endpoint
+from fog_common.transfer.messages import Address, TransferLimits
 from fog_common.wire import topics
 from fog_common.wire.control.messages import DesiredJob
-from fog_common.wire.data.consent import RowPolicies, Statistic
+from fog_common.wire.data.consent import Statistic
 from fog_common.wire.data.inputs import ExampleSet
 from fog_common.wire.security.privacy import Noise
 from fog_common.wire.text import printable
@@ -140,68 +141,28 @@ def current(job: JobFile, codebook: Codebook, record: Record) -> Record:
     return record
 
 
-def open_host(
-    desired: DesiredJob,
-    job: JobFile,
-    *,
-    node: str,
-    site: str,
-    tier: str,
-    fleet: str,
-    incarnation: int,
-    codec: Codec,
-    disk: Disk,
-    shelf: CheckpointIndex,
-    chunk_bytes: int,
-    memory_bytes: int = 0,
-    rows: RowPolicies = RowPolicies(),
-    sealer: Sealer | None = None,
-    withhold: tuple[Statistic, ...] = (),
-    space: Space | None = None,
-) -> Host:
-    """A host for the job on this node; one peer may fill half of its memory (0 = unknown) with letters. rows: the node's own policies. ConfigError if the method does not take the job, or cannot go on from a Save on the disk."""
+def open_host(setup: WorkerSetup, desired: DesiredJob, prepared: Prepared, sealer: Sealer | None) -> Host:
+    """Build the job's host on this node. ConfigError if the method does not take the job, or cannot go on from a checkpoint on the disk."""
+    job, name = prepared.job, desired.job
     method, plan = resolve_method(job)
-    program = program_of(job, withhold)
-    shelf.convert(partial(current, job, Codebook(program)))
-    name = desired.job
-    me = Address(node, site, tier, f"{topics.BULK}~{name}")
-    blobs = BlobTable(disk)
+    program = program_of(job, setup.withhold)
+    prepared.shelf.convert(partial(current, job, Codebook(program)))
+    me = Address(setup.node, setup.site, setup.tier, f"{topics.BULK}~{name}")
+    blobs = BlobTable(prepared.disk)
     peers = max(desired.placement.slots + 1, len(desired.placement.tasks))
-    limits = TransferLimits(chunk_bytes=chunk_bytes, window_chunks=max(2, min(32, 900 // peers)))
-    if memory_bytes:
-        limits, program = replace(limits, peer_bytes=memory_bytes // 2), replace(program, replica_bytes=memory_bytes)
+    limits = TransferLimits(chunk_bytes=setup.chunk_bytes, window_chunks=max(2, min(32, 900 // peers)))
+    if setup.memory_bytes:  # one peer may fill half of it with messages
+        limits, program = replace(limits, peer_bytes=setup.memory_bytes // 2), replace(program, replica_bytes=setup.memory_bytes)
     return Host(
         me,
         job=name,
-        incarnation=incarnation,
+        incarnation=setup.incarnation,
         program=program,
         build=lambda peer: method.build(job, plan, peer),
-        refs=Refs(codec, blobs, f"{node}-{incarnation}"),
-        endpoint=Endpoint(me, fleet, name, incarnation, blobs, limits, sealer=sealer, space=space),
-        shelf=shelf,
-        gate=RowGate(node, job.privacy.share_samples, rows.of(job.data.name)),
-    )
-
-
-def host_of(setup: WorkerSetup, desired: DesiredJob, prepared: Prepared, sealer: Sealer | None) -> Host:
-    """As open_host, for a worker."""
-    return open_host(
-        desired,
-        prepared.job,
-        node=setup.node,
-        site=setup.site,
-        tier=setup.tier,
-        fleet=setup.fleet,
-        incarnation=setup.incarnation,
-        codec=prepared.backend,
-        disk=prepared.disk,
+        refs=Refs(prepared.backend, blobs, f"{setup.node}-{setup.incarnation}"),
+        endpoint=Endpoint(me, setup.fleet, name, setup.incarnation, blobs, limits, sealer=sealer, space=prepared.space),
         shelf=prepared.shelf,
-        chunk_bytes=setup.chunk_bytes,
-        memory_bytes=setup.memory_bytes,
-        rows=setup.rows,
-        sealer=sealer,
-        withhold=setup.withhold,
-        space=prepared.space,
+        gate=RowGate(setup.node, job.privacy.share_samples, setup.rows.of(job.data.name)),
     )
 
 

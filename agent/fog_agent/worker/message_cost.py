@@ -24,7 +24,8 @@ from fog_common.runtime.effects import Compute
 from fog_common.runtime.host.host import Host
 from fog_common.runtime.machine import Command, Delivered, Event, Machine, Peer, Ran, Ref, Run, Send, Started
 from fog_common.runtime.refs import BlobTable, Refs
-from fog_common.transfer.endpoint import Address, Endpoint, PublishFrame
+from fog_common.transfer.endpoint import Endpoint
+from fog_common.transfer.messages import Address, PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.control.messages import DesiredJob, Placement
 

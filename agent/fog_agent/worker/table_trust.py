@@ -46,7 +46,8 @@ class TableTrust:
         self._believed: DesiredJob | None = None
         self._taken = (b"", "")
         """(wrapped key, cipher) that the sealer has."""
-        self._keys: Keys | None = None
+        self.keys: Keys | None = None
+        """The node's, in a sealed job."""
         self._digested: tuple[tuple[object, ...], bytes] = ((), b"")
         self._opened: tuple[Inputs | None, Inputs | None] = (None, None)
         """(as told, with the words)"""
@@ -78,7 +79,7 @@ class TableTrust:
         if table.job != setup.job or (before is not None and before.submitted_at != table.submitted_at):
             raise WireError("it belongs to another job")
         is_new = (grant.wrapped, grant.cipher) != self._taken
-        keys = self._read_keys() if is_new or self._keys is None else self._keys  # the node may have another certificate by now
+        keys = self._read_keys() if is_new or self.keys is None else self.keys  # the node may have another certificate by now
         if (terms := terms_of(table)) != self._digested[0]:
             self._digested = (terms, digest_of(terms))
         check_grant(keys, self._digested[1], table, grant)
@@ -91,12 +92,7 @@ class TableTrust:
             self._taken = (grant.wrapped, grant.cipher)
         if table.inputs is not None and table.inputs.vocabulary is not UNSET and table.inputs != self._opened[0]:
             self._opened = table.inputs, opened_inputs(keys.primitives, keys.unwrap(grant.vocabulary_key or b"", KEY_WRAPPING), table.inputs)
-        self._keys = keys
-
-    @property
-    def keys(self) -> Keys | None:
-        """The node's, in a sealed job."""
-        return self._keys
+        self.keys = keys
 
     def opened(self, table: DesiredJob) -> DesiredJob:
         """A table that was believed, with its vocabulary in the clear."""
@@ -104,7 +100,7 @@ class TableTrust:
 
     def sealed(self, examples: ExampleSet | None) -> ExampleSet | None:
         """The examples as a heartbeat may carry them: in a sealed job only the coordinator can read their words."""
-        table, keys = self._believed, self._keys
+        table, keys = self._believed, self.keys
         if examples is None or table is None or table.grant is None or keys is None or all(each.kind != "word" for each in examples.columns or ()):
             return examples
         if (told := (examples, table.grant.certificate)) != self._sealed[0]:

@@ -62,7 +62,7 @@ from fog_common.runtime.serving_events import Offering, Requested, Respond
 from fog_common.system import child_process
 from fog_common.system.heap import keep_freed_memory, release_spare, return_freed_memory
 from fog_common.system.logs import log_to_stderr
-from fog_common.transfer.endpoint import PublishFrame
+from fog_common.transfer.messages import PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.byte_counters import WRITTEN
 from fog_common.wire.control.link_report import LINK_RECEIVED, LINK_SENT, TransferState
@@ -465,8 +465,7 @@ class Worker:
     def _rss_bytes(self) -> float:
         read, at = self._memory
         if (now := time.monotonic()) >= at + MEMORY_S:
-            with open("/proc/self/statm") as file:
-                read = float(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+            read = float(child_process.resident_bytes(os.getpid()))
             self._memory = (read, now)
         return read
 

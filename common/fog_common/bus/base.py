@@ -1,4 +1,4 @@
-"""The bus: publish, subscribe, and events into one inbox. Implementations: mqtt.py (live), memory.py (tests)."""
+"""The bus: publish, subscribe, and events into one inbox. `mqtt.py` implements it."""
 
 from __future__ import annotations
 

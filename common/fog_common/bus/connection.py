@@ -112,8 +112,6 @@ class Leave:
     asked: threading.Event = field(default_factory=threading.Event)
     farewell: Will | None = None
     """The last message."""
-    abandoned: bool = False
-    """End without a DISCONNECT, so that the broker publishes the will."""
 
 
 class MqttConnection:
@@ -125,13 +123,13 @@ class MqttConnection:
         line: BusLine,
         leave: Leave,
         version: MQTTProtocolVersion,
-        endpoint: BrokerConfig | None = None,
-        reach_s: float | None = None,
-        idle_before_s: float = 0.0,
+        endpoint: BrokerConfig,
+        reach_s: float | None,
+        idle_before_s: float,
     ) -> None:
-        """endpoint: one of a cluster. reach_s: a shorter timeout of TCP. idle_before_s: that of the connection that has just failed."""
+        """endpoint: the broker, or one node of its cluster. reach_s: a shorter timeout of TCP. idle_before_s: that of the connection that has just failed."""
         self._idle_before_s = idle_before_s
-        self._config, self._reach_s = endpoint or options.config, reach_s
+        self._config, self._reach_s = endpoint, reach_s
         self._options, self._line, self._leave, self.version = options, line, leave, version
         self.answered_connect = False
         self.up_at = 0.0
@@ -406,8 +404,6 @@ class MqttConnection:
     def _closed(self, now: float) -> bool:
         """Drain the queue, publish the farewell, disconnect. True when that is done, or its time is up."""
         line, farewell = self._line, self._leave.farewell
-        if self._leave.abandoned:
-            return True
         if not self._close_by:
             self._close_by = now + CLOSE_S
             if farewell is not None and self.up_at:

@@ -71,11 +71,6 @@ class MqttBus:
         return self._options.client_id
 
     @property
-    def max_payload(self) -> int:
-        """Largest payload in bytes, as known now."""
-        return self.line.max_payload
-
-    @property
     def queued_bytes(self) -> int:
         """Payload bytes that wait to be sent, or to be acknowledged (QoS 1)."""
         return self.line.queued_bytes
@@ -84,11 +79,6 @@ class MqttBus:
     def dropped(self) -> int:
         """Messages dropped instead of sent."""
         return self.line.dropped
-
-    @property
-    def handler_errors(self) -> int:
-        """Events on which `on_event` raised."""
-        return self.line.handler_errors
 
     @property
     def stats(self) -> LinkStats:
@@ -140,11 +130,6 @@ class MqttBus:
         self.line.bell.ring()
         if self._started and threading.current_thread() is not self._thread:
             self._thread.join(CLOSE_S + CONNECT_S)
-
-    def abandon(self) -> None:
-        """End as in a crash: without a DISCONNECT, so that the broker publishes the will."""
-        self.leave.abandoned = True
-        self.close()
 
     def _run(self) -> None:
         version, up = V5, False

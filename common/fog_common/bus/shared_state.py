@@ -95,7 +95,6 @@ class BusLine:
         self._calls: list[Callable[[], None]] = []
         self.bell = Bell()
         self.max_payload = max_payload
-        self.handler_errors = 0
         self.meter = LinkMeter()
         self.up_throttle, self.down_throttle = Throttle(), Throttle()
 
@@ -203,13 +202,11 @@ class BusLine:
             try:
                 self._calls.pop(0)()
             except Exception:
-                self.handler_errors += 1
                 log.exception("handler failed after a read")
 
     def emit(self, event: BusEvent) -> None:
-        """Hand an event to the handler; log and count its exceptions."""
+        """Hand an event to the handler; log its exceptions."""
         try:
             self._on_event(event)
         except Exception:
-            self.handler_errors += 1
             log.exception("handler failed on %s", type(event).__name__)

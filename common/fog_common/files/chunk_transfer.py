@@ -13,7 +13,8 @@ from fog_common.files.sealed_chunks import PARCEL_BYTES
 from fog_common.files.store import stored_file
 from fog_common.ids import CLOUD_SITE
 from fog_common.transfer.blobs import MemoryBlobs
-from fog_common.transfer.endpoint import Address, Arrived, BlobMeta, Content, Endpoint, PublishFrame, TransferLimits
+from fog_common.transfer.endpoint import Endpoint
+from fog_common.transfer.messages import Address, Arrived, BlobMeta, Content, PublishFrame, TransferLimits
 from fog_common.wire import topics
 from fog_common.wire.control.fragments import smallest
 from fog_common.wire.files.chunks import MAX_QUERY_BYTES, MOST_PIECE_BYTES, PieceQuery

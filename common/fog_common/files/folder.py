@@ -11,7 +11,7 @@ from typing import Final
 
 from fog_common.buffers import pieces
 from fog_common.files.store import stored_file
-from fog_common.system.durable_files import adopt
+from fog_common.system.durable_files import adopt, sync_folder
 from fog_common.wire.serving.deployment import StoredFile
 
 _NAME: Final = re.compile(r"[0-9a-f]{64}(\.[a-z0-9]+)?")
@@ -73,11 +73,7 @@ class FileFolder:
 
     def rename(self, name: str, to: str) -> None:
         os.replace(self.path(name), self.path(to))
-        folder = os.open(self.folder, os.O_RDONLY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+        sync_folder(self.folder)
 
     def touch(self, name: str) -> None:
         with contextlib.suppress(OSError):

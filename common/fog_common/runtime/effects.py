@@ -7,13 +7,12 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from fog_common.errors import WireError
 from fog_common.runtime.checkpoints.record import Record, check_names
 from fog_common.runtime.machine import Blob, Handle, Numbers, Ref, RoundRecord, Tag
 from fog_common.runtime.serving_events import Respond
-from fog_common.transfer.endpoint import PublishFrame
+from fog_common.transfer.messages import PublishFrame
 from fog_common.wire.control.personalised_models import OwnLack
-from fog_common.wire.types import FEW, MANY, Label, SlotNumber, Task, Text, Word
+from fog_common.wire.types import FEW, MANY, Label, SlotNumber, Task, Text, Word, decoded
 
 HOST: Final = "@host"
 """Addressee of letters between hosts (replicas of Saves)."""
@@ -131,10 +130,7 @@ _result_decoder = msgspec.msgpack.Decoder(Result)
 
 def decode_host_message(body: bytes) -> HostMessage:
     """WireError if the body is not a letter between hosts."""
-    try:
-        message = _decoder.decode(body)
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise WireError(f"message between hosts: {error}") from None
+    message = decoded(_decoder, body, "message between hosts")
     if isinstance(message, Replica):
         check_names(message.record)
     return message
@@ -142,7 +138,4 @@ def decode_host_message(body: bytes) -> HostMessage:
 
 def decode_result(body: bytes) -> Result:
     """WireError if the body is not a Result."""
-    try:
-        return _result_decoder.decode(body)
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise WireError(f"result of a job: {error}") from None
+    return decoded(_result_decoder, body, "result of a job")

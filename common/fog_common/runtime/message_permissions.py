@@ -10,14 +10,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from typing import Any, Final, Literal, NamedTuple, get_args
+from typing import Any, Final, Literal, NamedTuple
 
-from fog_common.runtime.effects import Fetch, HostMessage, Missing, Replica, Result, Tidings
-from fog_common.transfer.frames import Ack, Chunk, Message, Offer, StateProbe
+from fog_common.runtime.effects import Fetch, Missing, Replica, Result, Tidings
+from fog_common.transfer.frames import Ack, Chunk, Offer, StateProbe
 from fog_common.wire.control.logs import LogPiece, LogQuery
 from fog_common.wire.control.messages import (
     Announce,
-    Control,
     Desired,
     Goodbye,
     Heartbeat,
@@ -30,7 +29,7 @@ from fog_common.wire.control.messages import (
     Request,
 )
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery
-from fog_common.wire.files.chunks import NoPiece, PieceMessage, PieceQuery
+from fog_common.wire.files.chunks import NoPiece, PieceQuery
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest, Renewal
 
 Party = Literal["node", "coordinator", "operator", "host"]
@@ -114,11 +113,6 @@ RULES: Final = (
     ),
     Speech(Result, "host", "that runs the job's root", "coordinator", "the job ends with this model, if it fits the job and its history"),
 )
-
-
-def kinds() -> tuple[type[Any], ...]:
-    """All that travels, beside the messages of a learning method, which tasks send in letters."""
-    return (*get_args(Control), *get_args(PieceMessage), *get_args(Message), Chunk, *get_args(HostMessage), Result)
 
 
 def lines() -> Iterator[str]:

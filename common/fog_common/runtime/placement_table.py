@@ -7,7 +7,7 @@ from functools import cached_property
 from typing import Final
 
 from fog_common.runtime.machine import Peer
-from fog_common.transfer.endpoint import Address
+from fog_common.transfer.messages import Address
 from fog_common.wire.control.messages import Placement
 from fog_common.wire.topics import BULK, SESSION_MARK
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from fog_common.errors import ConfigError
 from fog_common.system.bounded_reads import MOST_SECRET_BYTES, read_text
+from fog_common.system.durable_files import sync_folder
 
 
 def credential_path(name: str) -> Path:
@@ -37,8 +38,4 @@ def write_whole(path: Path, text: str, secret: bool) -> None:
         file.flush()
         os.fsync(file.fileno())
     draft.replace(path)
-    folder = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(folder)
-    finally:
-        os.close(folder)
+    sync_folder(path.parent)

@@ -46,7 +46,7 @@ def adopt(content: bytes | memoryview, path: Path, mode: int | None = None) -> b
     return False
 
 
-def sync_folder(path: Path) -> None:
+def sync_folder(path: Path | str) -> None:
     """Make the names in a folder durable."""
     folder = os.open(path, os.O_RDONLY)
     try:

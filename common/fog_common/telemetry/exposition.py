@@ -31,10 +31,10 @@ _KNOWN: Final = frozenset(series_names())
 
 
 class Exposition:
-    """look: asked for the samples, at most once in keep_s seconds, on the thread of the reader; what it raises, text() raises."""
+    """look: asked for the samples, at most once in KEEP_S, on the thread of the reader; what it raises, text() raises."""
 
-    def __init__(self, look: Callable[[], Samples], keep_s: float = KEEP_S, clock: Callable[[], float] = time.monotonic) -> None:
-        self._look, self._keep_s, self._clock = look, keep_s, clock
+    def __init__(self, look: Callable[[], Samples], clock: Callable[[], float] = time.monotonic) -> None:
+        self._look, self._clock = look, clock
         self._lock = threading.Lock()
         self._text = b""
         self._until: float | None = None
@@ -44,7 +44,7 @@ class Exposition:
         with self._lock:  # a second reader takes what the first one made
             if self._until is None or self._clock() >= self._until:
                 self._text = render(self._look())
-                self._until = self._clock() + self._keep_s
+                self._until = self._clock() + KEEP_S
             return self._text
 
 

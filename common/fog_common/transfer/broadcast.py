@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Hashable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from fog_common.transfer.frame_sizes import window_frames
@@ -101,7 +101,7 @@ class Pass:
             flow.miss(lost)
             flow.line.wake(flow)
 
-    def missed(self, flow: Flow) -> None:
+    def missed(self) -> None:
         self.cast.gather()
 
     def learned(self, flow: Flow, edge: int) -> None:
@@ -187,7 +187,6 @@ class Casting:
         "deadline",
         "id",
         "inline",
-        "key",
         "long",
         "members",
         "missing",
@@ -201,10 +200,10 @@ class Casting:
         "use",
     )
 
-    def __init__(self, id_: LetterId, stream: Stream, topic: str, key: Hashable, parcels: tuple[Parcel, ...], use: ByteUse, size: int) -> None:
+    def __init__(self, id_: LetterId, stream: Stream, topic: str, parcels: tuple[Parcel, ...], use: ByteUse, size: int) -> None:
         """size: members at the beginning. All of them receive what is cast again, even after they have left."""
         self.size = size
-        self.id, self.stream, self.topic, self.key, self.parcels, self.use = id_, stream, topic, key, parcels, use
+        self.id, self.stream, self.topic, self.parcels, self.use = id_, stream, topic, parcels, use
         self.members: dict[str, Sending] = {}
         self.missing: dict[str, None] = {}
         """Peers that need the letter's frame again."""
@@ -265,8 +264,6 @@ class Casting:
                 sending.line.offers[sending.id] = sending
         self.missing.clear()
         for one in self.passes:
-            if one.passed:
+            if one.passed:  # otherwise the end of the pass decides
                 again += one.decide(self.threshold)
-            elif any(flow.lost for flow in one.flows.values()):
-                self.undecided = False  # the end of the pass decides
         return again

@@ -31,13 +31,9 @@ from fog_common.transfer.frames import Ack, Offer, Payload
 from fog_common.transfer.messages import (
     LEAST_CHUNK,
     STALE_VIEW,
-    Acked,
     Address,
-    Arrived,
-    BlobMeta,
     Content,
     Letter,
-    LetterRefused,
     Output,
     PublishFrame,
     Transfer,
@@ -102,8 +98,6 @@ class Unopened:
         return {node: f"cannot open the frames of {node}: {WHY[lasting[node]]}" for node in sorted(lasting)}
 
 
-__all__ = ["Acked", "Address", "Arrived", "BlobMeta", "Content", "Endpoint", "Letter", "LetterRefused", "Output", "PublishFrame", "TransferLimits"]
-
 FRAME_BYTES = 256 * 1024
 """Room in a letter's frame beside its body and blobs."""
 BLAMED: Final = 256
@@ -143,7 +137,7 @@ class Endpoint:
         if sealer is not None:
             limits = replace(limits, seal_bytes=SEAL_BYTES).within(limits.chunk_bytes)
         self._sealer, self._unopened = sealer, Unopened()
-        self.me, self.fleet, self.job, self.incarnation = me, fleet, job, incarnation
+        self.me, self.fleet, self.job = me, fleet, job
         self.address_of = address_of
         self.purpose_of: Callable[[str, Offer], Purpose] = _to_store
         """(sender's node, its offer) -> what will become of the large blobs, by which `space` chooses their place."""
@@ -184,7 +178,7 @@ class Endpoint:
         """Publish a letter once to all hosts of a role. scope: their site, or `all`. Acked comes once per member. Errors as of send()."""
         self._now = now
         topic = topics.CAST.at(fleet=self.fleet, scope=scope, group=topics.group(self.job, role), sender=self.me.node, kind=self.me.kind)
-        self._sender.cast(now, topic, f"{scope}/{role}", members, content, key)
+        self._sender.cast(topic, f"{scope}/{role}", members, content, key)
 
     def cancel(self, key: Hashable) -> None:
         """Stop an obsolete letter; no Acked or LetterRefused comes."""
@@ -231,19 +225,6 @@ class Endpoint:
             if size_bytes := chunked_bytes + sum(size for size in lost if size > LEAST_CHUNK):
                 outgoing.append(Transfer(line.peer, True, done_bytes, size_bytes))
         return [*outgoing, *self._receiver.transfers()]
-
-    def pending(self) -> list[tuple[Hashable, str, int, float]]:
-        """(key, node, bytes that the node lacks, time of send) of each outstanding letter, oldest first per node; for status."""
-        return [
-            (sending.key, line.to.node, sum(flow.bytes_left for flow in sending.flows), sending.since)
-            for line in self._sender.outbox.lines.values()
-            for sending in line.letters.values()
-        ]
-
-    def in_flight(self, node: str) -> int:
-        """Number of frames to that node that it has not acknowledged."""
-        line = self._sender.outbox.lines.get(node)
-        return line.in_flight if line is not None else 0
 
     def has(self, key: Hashable) -> bool:
         """Whether a letter with this key is neither acknowledged nor refused by all its receivers."""
@@ -429,7 +410,7 @@ class Endpoint:
             if isinstance(message, Offer):
                 self._receiver.on_offer(now, route, message)
             else:
-                self._receiver.on_probe(now, route, message)
+                self._receiver.on_probe(route, message)
 
     def _address(self, node: str) -> Address | None:
         return self.address_of(node)

@@ -26,7 +26,7 @@ from msgspec import Meta, Struct
 from fog_common.errors import TooLarge, WireError
 from fog_common.transfer.crc import crc32
 from fog_common.transfer.messages import LEAST_CHUNK, ONE_TIME, REST, TransferLimits
-from fog_common.wire.types import Digest, Label, Whole, Word
+from fog_common.wire.types import Digest, Label, Whole, Word, decoded
 
 VERSION: Final = 2
 MESSAGE_MAGIC: Final = 0xF6
@@ -227,10 +227,7 @@ def encode_rest(body: bytes, blobs: Iterable[tuple[str, memoryview]]) -> memoryv
 
 def decode_rest(content: memoryview, max_letter_bytes: int) -> Rest:
     """The last part of a letter. WireError if it cannot be read, or a blob in it does not match its name."""
-    try:
-        rest = _rest_decoder.decode(content)
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise WireError(f"last part of a message: {error}") from None
+    rest = decoded(_rest_decoder, content, "last part of a message")
     if len(rest.body) > max_letter_bytes:
         raise TooLarge(len(rest.body), max_letter_bytes, "letter")
     for name, blob in rest.blobs:

@@ -31,8 +31,7 @@ def offered(route: Route, address: Address, offer: Offer) -> Letter:
     parts = offer.parts[:-1] if offer.long else offer.parts
     content = Content(offer.sender, offer.to, offer.body, tuple(BlobMeta(part.digest, part.size) for part in parts))
     id_ = (address.kind, offer.stream, offer.seq)
-    view, root_saved, cast = offer.view, offer.root_saved, route.plane == "cast"
-    return Letter(content, view, offer.incarnation, root_saved, route.sender, address.site, address.tier, id_, cast, offer.rewinds, offer.lag)
+    return Letter(content, offer.view, offer.incarnation, offer.root_saved, route.sender, id_, offer.rewinds, offer.lag)
 
 
 class PendingLetter:

@@ -100,19 +100,15 @@ class Content(Struct, frozen=True):
 
 
 class Letter(Struct, frozen=True):
-    """A received letter. view, incarnation, root_saved, rewinds: those of the sender's host when it offered the letter. site, tier: of its node,
-    as this endpoint's owner has them."""
+    """A received letter. view, incarnation, root_saved, rewinds: those of the sender's host when it offered the letter."""
 
     content: Content
     view: int
     incarnation: int
     root_saved: int
     node: str
-    site: str
-    tier: str
     id: tuple[str, str, int]
     """(kind of the sender's inbox, stream, number in the stream): with node and incarnation the letter's name."""
-    cast: bool = False
     rewinds: int = 0
     lag: int = 0
     """As in Offer."""

@@ -114,7 +114,7 @@ class Passing(Protocol):
 
     def leave(self, flow: Flow) -> None: ...
 
-    def missed(self, flow: Flow) -> None: ...
+    def missed(self) -> None: ...
 
     def learned(self, flow: Flow, edge: int) -> None: ...
 
@@ -258,7 +258,7 @@ class Flow:
         """Send chunks again that the peer does not have and that are not on the way."""
         if self.passing is not None:
             self.lost |= mask
-            self.passing.missed(self)
+            self.passing.missed()
             return
         for index in bits(mask):
             if index < self.next:
@@ -297,15 +297,12 @@ class Sending:
         "offers",
         "parcels",
         "refused_view",
-        "since",
         "stream",
         "wait",
     )
 
-    def __init__(
-        self, line: PeerLine, stream: Stream, id_: LetterId, key: Hashable, content: Content, parcels: tuple[Parcel, ...], since: float
-    ) -> None:
-        self.line, self.stream, self.id, self.key, self.content, self.parcels, self.since = line, stream, id_, key, content, parcels, since
+    def __init__(self, line: PeerLine, stream: Stream, id_: LetterId, key: Hashable, content: Content, parcels: tuple[Parcel, ...]) -> None:
+        self.line, self.stream, self.id, self.key, self.content, self.parcels = line, stream, id_, key, content, parcels
         self.long = False
         """The last parcel is the body, which is too long for a frame."""
         self.cast: CastLetter | None = None

@@ -107,8 +107,8 @@ class Receiver:
         reject: Callable[[str, str], None],
         way: Callable[[Address], tuple[str, str]],
         address_of: Callable[[str], Address | None],
-        space: Space | None = None,
-        purpose_of: Callable[[str, Offer], Purpose] = lambda node, offer: "use",
+        space: Space | None,
+        purpose_of: Callable[[str, Offer], Purpose],
     ) -> None:
         """reject: counts a dropped frame by node and reason; way: (topic, plane) to an address; the others: see Endpoint."""
         self._incarnation, self._blobs, self.limits, self._counters = incarnation, blobs, limits, counters
@@ -281,7 +281,7 @@ class Receiver:
         if assembly.complete:
             self._finish(source, assembly)
 
-    def on_probe(self, now: float, route: Route, probe: StateProbe) -> None:
+    def on_probe(self, route: Route, probe: StateProbe) -> None:
         source = self._source(route.sender, probe.incarnation)
         source.window = max(2, probe.window)
         for stream, base in probe.bases:

@@ -35,7 +35,7 @@ class Sender:
     def send(self, now: float, to: Address, content: Content, key: Hashable, defer_s: float) -> None:
         parcels, long = self.outbox.pack(content)
         line = self.outbox.line(to)
-        sending = Sending(line, line.stream, ("", line.stream.number()), key, content, parcels, now)
+        sending = Sending(line, line.stream, ("", line.stream.number()), key, content, parcels)
         sending.long, sending.inline = long, defer_s <= 0.0 and self.outbox.inline(content, parcels, long, line.memory.down_bytes_per_s)
         self.outbox.add(sending)
         for flow in sending.flows:
@@ -52,19 +52,19 @@ class Sender:
         bytes_per_s = slower(self.outbox.up_bytes_per_s, line.memory.down_bytes_per_s)
         return frames.is_hash(parcel.digest) and (line.memory.has_returned or 0 < bytes_per_s * WINDOW_S < parcel.size)
 
-    def cast(self, now: float, topic: str, stream_name: str, members: Sequence[Address], content: Content, key: Hashable) -> None:
+    def cast(self, topic: str, stream_name: str, members: Sequence[Address], content: Content, key: Hashable) -> None:
         if not members:
             return
         outbox = self.outbox
         parcels, long = outbox.pack(content)
         stream = outbox.stream(stream_name)
-        cast = Casting((stream_name, stream.number()), stream, topic, key, parcels, content.use, len(members))
+        cast = Casting((stream_name, stream.number()), stream, topic, parcels, content.use, len(members))
         slowest = min(filter(None, (outbox.line(to).memory.down_bytes_per_s for to in members)), default=0)
         cast.long, cast.inline = long, outbox.inline(content, parcels, long, slowest)
         passes = {parcel.digest: Pass(cast, parcel) for parcel in parcels if parcel.size and not cast.inline}
         for to in members:
             line = outbox.line(to)
-            sending = Sending(line, stream, cast.id, key, content, parcels, now)
+            sending = Sending(line, stream, cast.id, key, content, parcels)
             sending.cast, sending.long, sending.inline = cast, long, cast.inline
             outbox.add(sending)
             cast.members[line.peer] = sending
@@ -277,33 +277,30 @@ class Sender:
     def _offer(self, now: float, line: PeerLine, sending: Sending) -> None:
         del line.offers[sending.id]
         self.outbox.fit_inline(sending)
-        line.serial += 1
-        line.unanswered.pop(sending.id, None)
-        line.unanswered[sending.id] = line.serial
         self._offered(now, sending)
         ask = any(flow.hint for flow in sending.flows)
         frame = self._frame(sending.content, sending.id, sending.stream.base, sending.parcels, sending.inline, sending.long, ask, line.to.node)
         self.outbox.outputs.append(PublishFrame(line.topic, frame, line.plane, sending.content.use, _inside(sending)))
 
     def _offered(self, now: float, sending: Sending) -> None:
-        sending.refused_view, sending.offered_view, sending.offered_serial = None, self.outbox.view, sending.line.serial
+        line = sending.line
+        line.serial += 1
+        line.unanswered.pop(sending.id, None)
+        line.unanswered[sending.id] = line.serial
+        sending.refused_view, sending.offered_view, sending.offered_serial = None, self.outbox.view, line.serial
         sending.offers += 1
         sending.wait = max(sending.wait, self.outbox.limits.stall_s)
-        self.outbox.arm(sending.line, sending, now + sending.wait)
+        self.outbox.arm(line, sending, now + sending.wait)
         for flow in sending.flows:
-            sending.line.wake(flow)
+            line.wake(flow)
 
     def _cast_offer(self, now: float, cast: Casting) -> None:
         cast.offer = False
         cast.missing.clear()
         for sending in cast.members.values():
-            line = sending.line
             if not sending.known and sending.refused_view is None:
-                line.serial += 1
-                line.unanswered.pop(sending.id, None)
-                line.unanswered[sending.id] = line.serial
                 self._offered(now, sending)
-                self.outbox.ready[line.peer] = line
+                self.outbox.ready[sending.line.peer] = sending.line
         first = next(iter(cast.members.values()))
         ask = any(flow.hint for sending in cast.members.values() for flow in sending.flows)
         frame = self._frame(first.content, cast.id, cast.stream.base, cast.parcels, cast.inline, cast.long, ask)

@@ -6,9 +6,14 @@ in a comparison can stop a job or a process. Every `int`, `float` and `str` of a
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal, TypeVar
 
-from msgspec import Meta
+from msgspec import Meta, MsgspecError
+from msgspec.msgpack import Decoder
+
+from fog_common.errors import WireError
+
+T = TypeVar("T")
 
 LARGEST: Final = 1 << 53
 """Up to here integers and floats are the same numbers in every language and database."""
@@ -38,8 +43,6 @@ Hash = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 Integer = Annotated[int, Meta(ge=-LARGEST, le=LARGEST)]
 Task = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9_-]{0,95}\Z")]
 """The id of a task: a role and a number. It becomes the name of a folder."""
-Kind = Annotated[str, Meta(pattern=r"^(ctl|(bulk|reply|request)~[a-z0-9-]{1,64})\Z")]
-"""The last level of an inbox (fog_common.wire.topics)."""
 Tier = Annotated[str, Meta(pattern=r"^(thing|edge|fog|cloud)\Z", description="one of thing, edge, fog, cloud")]
 IdOrNone = Annotated[str, Meta(pattern=r"^([a-z0-9][a-z0-9-]{0,31})?\Z")]
 """As fog_common.ids.Id; '' for none."""
@@ -78,3 +81,11 @@ AllSums = Annotated[dict[Text, Annotated[float, Meta(ge=0, le=1e300)]], Meta(max
 """Sums over many processes, by name."""
 Builtins = Annotated[dict[str, Any], Meta(max_length=FEW)]
 """A section of a file, decoded; fog_common.config checks what is in it."""
+
+
+def decoded(decoder: Decoder[T], content: bytes | bytearray | memoryview, what: str) -> T:
+    """Decode bytes from another node. WireError, whose text begins with `what`, if they do not fit the decoder's type."""
+    try:
+        return decoder.decode(content)
+    except (MsgspecError, ValueError, RecursionError) as error:
+        raise WireError(f"{what}: {error}") from None

@@ -11,7 +11,8 @@ from fog_common.runtime.effects import RESULT, Result, decode_result
 from fog_common.runtime.machine import Blob
 from fog_common.sealing.sealer import Sealer
 from fog_common.transfer.blobs import MemoryBlobs, Space
-from fog_common.transfer.endpoint import Address, Arrived, Endpoint, Letter, PublishFrame, TransferLimits
+from fog_common.transfer.endpoint import Endpoint
+from fog_common.transfer.messages import Address, Arrived, Letter, PublishFrame, TransferLimits
 from fog_common.wire import topics
 
 

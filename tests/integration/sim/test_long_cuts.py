@@ -14,6 +14,7 @@ from fog_sim.faults import Fault, Kind, Schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.shape import NodePlace
 from fog_sim.world import Simulation
+from support.endpoints import outstanding
 
 LINK: Final = LinkModel(up_bytes_s=1e8, down_bytes_s=1e8, latency_s=0.002)
 QUICK: Final = NodeModel(save_s=0.001, op_overhead_s=1e-4, flops=1e12)
@@ -64,7 +65,7 @@ class Watched:
             for name, node in self.world.nodes.items():
                 for worker in node.workers.values():
                     if worker.core.host is not None:
-                        self.letters[name] = max(self.letters.get(name, 0), len(worker.core.host.endpoint.pending()))
+                        self.letters[name] = max(self.letters.get(name, 0), len(outstanding(worker.core.host.endpoint)))
 
     def rounds_of(self, task: str, more: int) -> None:
         """Wait for so many rounds of that task."""

@@ -16,12 +16,12 @@ from fog_agent.daemon.service import Daemon, Item
 from fog_agent.daemon.worker_processes import Workers
 from fog_agent.shared.config import AgentConfig
 from fog_common.bus.base import BusEvent, Received
-from fog_common.bus.memory import MemoryBroker, MemoryBus
 from fog_common.energy.meter import Meter
 from fog_common.energy.model import EnergyConfig
 from fog_common.system.inbox import Inbox, StopAsked
 from fog_common.wire.control.messages import Announce, Heartbeat, decode
 from support.agent_core import PROFILE, fresh
+from support.memory_bus import MemoryBroker, MemoryBus
 
 
 class Faulty(AgentExchange):

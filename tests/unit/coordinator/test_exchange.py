@@ -14,7 +14,8 @@ from fog_common.errors import WireError
 from fog_common.runtime.effects import RESULT, Result
 from fog_common.runtime.machine import Blob, RoundRecord
 from fog_common.transfer.blobs import MemoryBlobs
-from fog_common.transfer.endpoint import Acked, Address, BlobMeta, Content, Endpoint, LetterRefused, PublishFrame
+from fog_common.transfer.endpoint import Endpoint
+from fog_common.transfer.messages import Acked, Address, BlobMeta, Content, LetterRefused, PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.control import messages

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import runpy
+from typing import Any, get_args
 
 import pytest
 
@@ -11,11 +12,14 @@ from fog_common.bus.base import Received
 from fog_common.errors import WireError
 from fog_common.ids import COORDINATOR
 from fog_common.runtime import message_permissions
+from fog_common.runtime.effects import HostMessage, Result
+from fog_common.transfer.frames import Chunk, Message
 from fog_common.wire import topics
 from fog_common.wire.control import messages
 from fog_common.wire.control.logs import LogPiece, LogQuery
 from fog_common.wire.control.messages import Announce, Control, Desired, Goodbye, Heartbeat, Identify, Presence, Probe, Profile, Reply, Request
 from fog_common.wire.data.data_stats import StatsAnswer, StatsAsk, StatsQuery
+from fog_common.wire.files.chunks import PieceMessage
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest, Renewal
 from fog_coordinator.core import Core
 from fog_coordinator.routing.exchange import Exchange
@@ -46,6 +50,11 @@ SAID: dict[type[Control], Control] = {
 RULES = {rule.message: rule for rule in message_permissions.RULES}
 
 
+def kinds() -> tuple[type[Any], ...]:
+    """All that travels, beside the messages of a learning method, which tasks send in letters."""
+    return (*get_args(Control), *get_args(PieceMessage), *get_args(Message), Chunk, *get_args(HostMessage), Result)
+
+
 def topic(speaker: str, message: Control) -> str:
     """Where that speaker can reach the coordinator with it, as the broker's access list allows."""
     if speaker == "operator":
@@ -56,7 +65,7 @@ def topic(speaker: str, message: Control) -> str:
 
 
 def test_every_message_has_one_row():
-    assert sorted(RULES, key=repr) == sorted(message_permissions.kinds(), key=repr)
+    assert sorted(RULES, key=repr) == sorted(kinds(), key=repr)
     assert len(message_permissions.RULES) == len(RULES)
 
 
@@ -64,7 +73,7 @@ def test_the_documented_command_prints_a_row_for_every_message(capsys: pytest.Ca
     assert f"`python -m {message_permissions.__name__}`" in (ROOT / "docs/design/security.md").read_text(encoding="utf-8")
     runpy.run_path(message_permissions.__file__, run_name="__main__")
     rows = capsys.readouterr().out.splitlines()[2:]
-    assert sorted(row.split("`")[1] for row in rows) == sorted(kind.__name__ for kind in message_permissions.kinds())
+    assert sorted(row.split("`")[1] for row in rows) == sorted(kind.__name__ for kind in kinds())
 
 
 @pytest.mark.parametrize("speaker", ["pi-1", "pi-2", "operator"])

@@ -97,13 +97,11 @@ class Renewer:
 
     def offer(self, certificate: bytes) -> None:
         if (identity := self._identity) is not None and not (self._thread is not None and self._thread.is_alive()):
-            self._thread = threading.Thread(target=lambda: self._on_event(Renewed(_stored(identity, certificate))), name="renewal", daemon=True)
+            self._thread = threading.Thread(target=self._store, args=(identity, certificate), name="renewal", daemon=True)
             self._thread.start()
 
-
-def _stored(identity: IdentityConfig, certificate: bytes) -> str:
-    """The child's problem; '' if it has stored the certificate."""
-    return _checker("store", identity, certificate)[1]
+    def _store(self, identity: IdentityConfig, certificate: bytes) -> None:
+        self._on_event(Renewed(_checker("store", identity, certificate)[1]))
 
 
 def _checker(action: str, identity: IdentityConfig, certificate: bytes) -> tuple[bytes, str]:

@@ -44,7 +44,7 @@ class Gauges:
     """Totals of the daemon and of all its workers, including ended ones; totals never fall."""
 
     def __init__(self, meter: Meter, folder: Path, root: Path = Path("/")) -> None:
-        self._meter, self._folder, self._root = meter, folder, root
+        self.meter, self._folder, self._root = meter, folder, root
         self._counters: dict[str, float] = {}
         self._past = [0.0] * 4
         """CPU seconds, bytes sent, received and written of workers that have ended."""
@@ -61,22 +61,14 @@ class Gauges:
         return cls(Meter(energy, root, tier=config.tier, wait_s=wait_s), folder, root)
 
     @property
-    def meter(self) -> Meter:
-        return self._meter
-
-    @property
     def warnings(self) -> dict[str, str]:
         """Subject -> what is wrong with its sensor, as of the last sample; '' if nothing is."""
-        return {"energy": self._meter.warning, **{probe.name: probe.warning for probe in (self._temperature, self._battery)}}
+        return {"energy": self.meter.warning, **{probe.name: probe.warning for probe in (self._temperature, self._battery)}}
 
     def battery(self) -> float | None:
         """Charge from 0 to 1; None if it is unknown."""
         self._battery.start()
         return self._battery.value()
-
-    @property
-    def period_s(self) -> float:
-        return self._meter.period_s
 
     def count(self, name: str, by: float = 1.0) -> None:
         self._counters[name] = self._counters.get(name, 0.0) + by
@@ -103,10 +95,10 @@ class Gauges:
         data = {name: value for name, value in (("data_sent_bytes", sent), ("data_received_bytes", received), (WRITTEN, written)) if value}
         self._temperature.start()
         self._battery.start()
-        used = self._meter.sample(now, cpu, sent, received, own)
+        used = self.meter.sample(now, cpu, sent, received, own)
         before, self._ticks = self._ticks, hardware_probes.cpu_times(self._root)
         total, free = hardware_probes.memory_bytes(self._root)
-        grams = carbon_g(sum(used.values()), self._meter.config.gco2_per_kwh) if used else None
+        grams = carbon_g(sum(used.values()), self.meter.config.gco2_per_kwh) if used else None
         known = {
             "cpu_ratio": hardware_probes.cpu_ratio(before, self._ticks),
             "memory_used_bytes": float(total - free) if total else None,
@@ -116,11 +108,11 @@ class Gauges:
             "battery_ratio": self._battery.value(),
             "rss_bytes": float(resident_bytes(os.getpid())) or None,
             "workers_rss_bytes": float(sum(workers.values())) or None,
-            "power_watts": self._meter.watts,
+            "power_watts": self.meter.watts,
             "carbon_g": grams,
         }
         return Sample(
             gauges={name: value for name, value in known.items() if value is not None},
-            counters={"cpu_seconds": cpu + own[0], **data, **self._counters, **self._meter.uses},
+            counters={"cpu_seconds": cpu + own[0], **data, **self._counters, **self.meter.uses},
             energy_j=used,
         )

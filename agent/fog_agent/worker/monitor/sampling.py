@@ -80,8 +80,8 @@ class AnsweredRows:
 class Sampler:
     """Chooses the rows to capture. While all are kept, all count as random, because none was preferred."""
 
-    def __init__(self, rows_per_minute: float, seed: int | None = None) -> None:
-        self._allowance, self._random = Allowance(rows_per_minute / 60, max(1.0, rows_per_minute)), Random(seed)
+    def __init__(self, rows_per_minute: float) -> None:
+        self._allowance, self._random = Allowance(rows_per_minute / 60, max(1.0, rows_per_minute)), Random()
         self._chosen = 0
 
     def wanted(self, at: float) -> int:

@@ -68,9 +68,6 @@ class CheckpointIndex:
         for task in sorted(self._replica):
             yield task, self.labels(task)
 
-    def digests(self) -> set[str]:
-        return {digest for labels in self._records.values() for record in labels.values() for digest in record.digests()}
-
     def bytes_with(self, record: Record, tasks: set[str]) -> int:
         """Bytes of the copies of these tasks' Saves, once this one is among them."""
         labels = kept(self._records.get(record.task, {}), record.label, record.covered)

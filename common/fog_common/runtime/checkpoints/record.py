@@ -17,7 +17,7 @@ from fog_common.runtime.ref_traversal import refs_in
 from fog_common.runtime.refs import is_transient
 from fog_common.transfer.blobs import Blobs, MemoryBlobs
 from fog_common.transfer.frames import is_hash
-from fog_common.wire.types import MANY, Amount, Finite, Label, Task, Whole, Word
+from fog_common.wire.types import MANY, Amount, Finite, Label, Task, Whole, Word, decoded
 
 
 class Program(Struct, frozen=True):
@@ -91,6 +91,7 @@ class Record(Struct, frozen=True, omit_defaults=True):
 
 
 _encoder = msgspec.msgpack.Encoder()
+_map_decoder = msgspec.msgpack.Decoder(dict[str, Any])
 _record_decoder = msgspec.msgpack.Decoder(Record)
 _commands_decoder = msgspec.msgpack.Decoder(list[Send | Cast | Run | Cancel | WakeAt | Save | Rewind | Close | Measure | Finish])
 
@@ -116,10 +117,7 @@ class Codebook:
 
     def decode_message(self, body: bytes) -> Any:
         """WireError if the body is not a message of the method."""
-        try:
-            return self._message_decoder.decode(body)
-        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise WireError(f"message of a task: {error}") from None
+        return decoded(self._message_decoder, body, "message of a task")
 
     def encode_record(
         self,
@@ -209,10 +207,7 @@ def encode(record: Record) -> bytes:
 
 def decode(content: bytes | memoryview) -> Record:
     """WireError if the content is not a record (a torn or foreign file)."""
-    try:
-        record = _record_decoder.decode(content)
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise WireError(f"checkpoint record: {error}") from None
+    record = decoded(_record_decoder, content, "checkpoint record")
     check_names(record)
     return record
 
@@ -224,10 +219,7 @@ def read(content: bytes, where: str) -> Record:
         FormatError: The file is whole, but of a newer or unknown version.
         WireError: The file is damaged.
     """
-    try:
-        stored = msgspec.msgpack.decode(content, type=dict[str, Any])
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise WireError(f"checkpoint record: {error}") from None
+    stored = decoded(_map_decoder, content, "checkpoint record")
     if "format" in stored:
         check_format(where, stored["format"], CHECKPOINT_FORMAT)
         return decode(content)

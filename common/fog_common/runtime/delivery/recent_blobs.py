@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import Final
 
 from fog_common.buffers import is_large
-from fog_common.transfer.endpoint import BlobMeta
 from fog_common.transfer.frames import is_hash
+from fog_common.transfer.messages import BlobMeta
 
 MAX_SENDERS: Final = 4
 MIN_BYTES: Final = 8 * 1024

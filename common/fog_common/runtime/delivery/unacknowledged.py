@@ -16,7 +16,8 @@ from fog_common.runtime.machine import Blob, Carrying, Cast, Catching, Frequent,
 from fog_common.runtime.personalised_models import Handing
 from fog_common.runtime.ref_traversal import refs_in
 from fog_common.telemetry.metrics import ACK_SUM, ack_counter
-from fog_common.transfer.endpoint import Address, BlobMeta, Content, Endpoint
+from fog_common.transfer.endpoint import Endpoint
+from fog_common.transfer.messages import Address, BlobMeta, Content
 
 LARGE_BYTES: Final = 256 * 1024
 """Size of a letter from which its time tells the link's bandwidth."""
@@ -73,7 +74,7 @@ class Outbox:
         """Task -> why a letter of it could not be sent, as a sentence for a person; the first time only."""
         self.written: set[str] = set()
         """Nodes that letters were sent to; who reads it empties it."""
-        self._endpoint = endpoint
+        self.endpoint = endpoint
         self._codebook = codebook
         self._number = 0
         self._last_of_older_tables = 0  # number of the last message that left before the present table came
@@ -95,7 +96,7 @@ class Outbox:
             self._keep_newest(key, send)
         content = self._content(now, key, task, send.to, send.message, send.defer_s > 0.0)
         what = f"{type(send.message).__name__} to {send.to}"
-        self._hand_over(key, task, what, partial(self._endpoint.send, now, to, content, defer_s=send.defer_s))
+        self._hand_over(key, task, what, partial(self.endpoint.send, now, to, content, defer_s=send.defer_s))
 
     def cast(self, now: float, task: str, cast: Cast, scope: str, members: dict[str, Address]) -> None:
         """Publish a task's message once for all members. scope: a site or `all`; members: address by node."""
@@ -105,7 +106,7 @@ class Outbox:
         before = self.ideal_bytes
         content = self._content(now, key, task, cast.role, cast.message)
         self.ideal_cast_bytes += self.ideal_bytes - before
-        publish = partial(self._endpoint.cast, now, scope, cast.role, list(members.values()), content)
+        publish = partial(self.endpoint.cast, now, scope, cast.role, list(members.values()), content)
         self._hand_over(key, task, f"{type(cast.message).__name__} to every {cast.role}", publish)
 
     def to_host(self, now: float, address: Address, message: HostMessage, blobs: tuple[Blob, ...] = ()) -> Key | None:
@@ -129,7 +130,7 @@ class Outbox:
         self.acks.sent(now, key, sum(meta.size for meta in metas))
         content = Content(sender=sender, to=to, body=body, blobs=metas, use="copies" if to == HOST else "result")
         what = f"{'its result' if about else 'its state'} to {address.node}"
-        return key if self._hand_over(key, task or sender, what, partial(self._endpoint.send, now, address, content)) else None
+        return key if self._hand_over(key, task or sender, what, partial(self.endpoint.send, now, address, content)) else None
 
     def _hand_over(self, key: Key, task: str, what: str, send: Callable[[Key], None]) -> bool:
         """Give a letter to the endpoint. One that cannot be sent is forgotten, and the task goes on; `unsent` tells why."""
@@ -178,7 +179,7 @@ class Outbox:
             self.cancel(older)
 
     def cancel(self, key: Key) -> None:
-        self._endpoint.cancel(key)
+        self.endpoint.cancel(key)
         self._forget(key)
 
     def cancel_task(self, task: str) -> None:
@@ -203,7 +204,7 @@ class Outbox:
 
     def is_sending(self, send: Send) -> bool:
         """Whether this message is on its way, and has not been refused."""
-        return any(old == send and self._endpoint.has(key) for key, (_, old) in self._sent.items())
+        return any(old == send and self.endpoint.has(key) for key, (_, old) in self._sent.items())
 
     def cancel_same(self, send: Send) -> None:
         for key in [key for key, (_, old) in self._sent.items() if old == send]:
@@ -230,22 +231,6 @@ class Outbox:
     def sends(self) -> list[tuple[Key, str, Send]]:
         """(key, task, command) of each letter to one task that is not acknowledged yet."""
         return [(key, task, command) for key, (task, command) in self._sent.items() if isinstance(command, Send)]
-
-    def has(self, key: Key) -> bool:
-        """Whether a letter to a host is on its way."""
-        return self._endpoint.has(key)
-
-    def lacks(self, node: str, digests: set[str]) -> int:
-        """See Endpoint.lacks."""
-        return self._endpoint.lacks(node, digests)
-
-    def taken(self, node: str, digests: set[str]) -> int:
-        """See Endpoint.taken."""
-        return self._endpoint.taken(node, digests)
-
-    def received(self, node: str) -> int:
-        """See Endpoint.received."""
-        return self._endpoint.received(node)
 
     # -- acknowledged and refused ----------------------------------------------------------
 

@@ -45,8 +45,8 @@ from fog_common.runtime.ref_traversal import refs_in
 from fog_common.runtime.refs import Refs
 from fog_common.runtime.replicas.deltas import NO_BASE
 from fog_common.runtime.serving_events import Offering
-from fog_common.transfer.endpoint import Acked, Address, Arrived, Endpoint, LetterRefused, PublishFrame
-from fog_common.transfer.messages import Output
+from fog_common.transfer.endpoint import Endpoint
+from fog_common.transfer.messages import Acked, Address, Arrived, LetterRefused, Output, PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.control.messages import DesiredJob, ReplicaState, TaskState
 from fog_common.wire.control.op_failures import Faults
@@ -139,7 +139,6 @@ class Host:
         """build: makes the initial machine of a task. incarnation: of this worker process, from 1. gate: for rows; the default lets none pass."""
         self.me = me
         self.job = job
-        self.incarnation = incarnation
         self.refs = refs
         self.endpoint = endpoint
         self.shelf = shelf

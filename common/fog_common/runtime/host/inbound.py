@@ -31,8 +31,8 @@ from fog_common.runtime.machine import Blob, Delivered, Frequent, RowMessage
 from fog_common.runtime.ref_traversal import refs_in
 from fog_common.runtime.replicas.deltas import NO_BASE, unpacked
 from fog_common.transfer.blobs import Purpose
-from fog_common.transfer.endpoint import Letter
 from fog_common.transfer.frames import Offer
+from fog_common.transfer.messages import Letter
 
 COPIES_BYTES: Final = 16 << 30
 """Largest sum of the Saves that are kept here for the tasks of one other node, unless `Program.replica_bytes` is more."""
@@ -276,7 +276,7 @@ class Inbound:
             hosted.refuse(letter, "not_placed")
             return
         before, key = self._given.get((letter.node, name), (-1, None))
-        if key is None or before != label or not hosted.mail.has(key):  # who asks again and again has one answer on its way
+        if key is None or before != label or not hosted.endpoint.has(key):  # who asks again and again has one answer on its way
             if not hosted.refs.blobs.hold(blobs):
                 hosted.endpoint.postpone(letter)  # its blobs have just made room for a newer Save's
                 return

@@ -16,7 +16,7 @@ from fog_common.runtime.host.task import OpenTask
 from fog_common.runtime.machine import Blob, Cast, Delivered, Finish, Peer, RowMessage, Send, Started
 from fog_common.runtime.personalised_models import Collector
 from fog_common.runtime.ref_traversal import map_refs, refs_in
-from fog_common.transfer.endpoint import Address
+from fog_common.transfer.messages import Address
 from fog_common.wire import topics
 from fog_common.wire.text import printable
 

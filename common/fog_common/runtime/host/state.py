@@ -21,7 +21,8 @@ from fog_common.runtime.placement_table import Table
 from fog_common.runtime.refs import Refs
 from fog_common.runtime.replicas.fetches import Fetches
 from fog_common.runtime.replicas.replication import Replication
-from fog_common.transfer.endpoint import Address, Endpoint, Letter
+from fog_common.transfer.endpoint import Endpoint
+from fog_common.transfer.messages import Address, Letter
 from fog_common.wire.control.op_failures import Faults
 
 KEPT: Final = 200
@@ -53,9 +54,6 @@ class Stimuli:
         for now, kind, name, detail in self._log:
             if not task or name in ("", task):
                 yield f"{now:.3f} {kind} {name} {detail}".rstrip()
-
-    def __len__(self) -> int:
-        return len(self._log)
 
 
 EVERY: Final = 8

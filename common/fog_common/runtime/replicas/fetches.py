@@ -13,7 +13,7 @@ from fog_common.runtime.effects import Fetch
 from fog_common.runtime.machine import Peer
 from fog_common.runtime.placement_table import Table
 from fog_common.runtime.replicas.timeouts import Timeouts
-from fog_common.transfer.endpoint import Letter
+from fog_common.transfer.messages import Letter
 
 
 class Fetches:
@@ -21,7 +21,7 @@ class Fetches:
         self._mail = mail
         self._asked: dict[str, _Asked] = {}  # by task
         self._done: set[tuple[str, int]] = set()  # (task, since) that need not be asked for again
-        self.timeouts = Timeouts(lambda _, node: mail.received(node))
+        self.timeouts = Timeouts(lambda _, node: mail.endpoint.received(node))
 
     def source(self, table: Table, peer: Peer) -> str:
         """The node to ask before the task begins here, its buddy if that was asked last; '' if none."""

@@ -46,7 +46,7 @@ class Replication:
     def is_arriving(self, task: str, holder: str) -> bool:
         """Whether a copy of the task is partly with that node, and the rest is on its way."""
         leaving = [(key, record) for key, record in self._leaving.items() if record.task == task]
-        return any(self._mail.has(key) and self._mail.lacks(holder, record.digests()) for key, record in leaving)
+        return any(self._mail.endpoint.has(key) and self._mail.endpoint.lacks(holder, record.digests()) for key, record in leaving)
 
     def offer(self, now: float, table: Table, record: Record, anew: bool = False) -> bool:
         """Send the newest durable Save of a task to its buddy. Returns whether the Save is to count only once the copy is there.
@@ -146,7 +146,7 @@ class Replication:
     def _taken(self, task: str, node: str) -> int:
         """The bytes that the buddy has of the copy on its way, or of the one that waits for other letters with the same bytes."""
         record = next((record for record in self._leaving.values() if record.task == task), self._waiting.get(task))
-        return 0 if record is None else self._mail.taken(node, record.digests())
+        return 0 if record is None else self._mail.endpoint.taken(node, record.digests())
 
     def _is_leaving(self, task: str) -> bool:
         return any(record.task == task for record in self._leaving.values())

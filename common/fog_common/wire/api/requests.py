@@ -174,15 +174,6 @@ class ReadUpload(Question[UploadState], frozen=True):
     session: Id
 
 
-class OpenInference(Question[InferenceRoute], frozen=True):
-    """The nodes that serve a model, which take this user's requests from now on. Whoever may pull a model may ask it."""
-
-    verb, body = "infer.open", InferenceRoute
-    model: str
-    """NAME[:N|:TAG]; a name alone: whichever version answers."""
-    node: str = ""
-
-
 class ListModels(Question[ModelList], frozen=True):
     verb, body = "model.list", ModelList
     model: str = ""
@@ -246,26 +237,13 @@ class RemoveModel(Question[ModelRemoved], frozen=True):
     model: str
 
 
-class StartLoop(Question[LoopStatus], frozen=True):
-    """For a model that has a loop, it replaces the file from the next cycle on."""
+class OpenInference(Question[InferenceRoute], frozen=True):
+    """The nodes that serve a model, which take this user's requests from now on. Whoever may pull a model may ask it."""
 
-    verb, body, needs = "loop.start", LoopStatus, "submit"
+    verb, body = "infer.open", InferenceRoute
     model: str
-    spec: dict[str, Any]
-    """The other keys of the loop file, as builtins."""
-
-
-class ReadLoops(Question[LoopList], frozen=True):
-    verb, body = "loop.status", LoopList
-    model: str = ""
-    """'' = all."""
-
-
-class StopLoop(Question[LoopStatus], frozen=True):
-    """It also ends the job or the rollout of a cycle that is under way."""
-
-    verb, body, needs = "loop.stop", LoopStatus, "submit"
-    model: str
+    """NAME[:N|:TAG]; a name alone: whichever version answers."""
+    node: str = ""
 
 
 class ReadRollout(Question[RolloutStatus], frozen=True):
@@ -294,6 +272,28 @@ class SteerRollout(Question[RolloutStatus], frozen=True):
     verb, body, needs = "rollout.steer", RolloutStatus, "submit"
     job: str
     action: Literal["promote", "abort", "rollback"]
+
+
+class StartLoop(Question[LoopStatus], frozen=True):
+    """For a model that has a loop, it replaces the file from the next cycle on."""
+
+    verb, body, needs = "loop.start", LoopStatus, "submit"
+    model: str
+    spec: dict[str, Any]
+    """The other keys of the loop file, as builtins."""
+
+
+class ReadLoops(Question[LoopList], frozen=True):
+    verb, body = "loop.status", LoopList
+    model: str = ""
+    """'' = all."""
+
+
+class StopLoop(Question[LoopStatus], frozen=True):
+    """It also ends the job or the rollout of a cycle that is under way."""
+
+    verb, body, needs = "loop.stop", LoopStatus, "submit"
+    model: str
 
 
 class ListNodes(Question[NodeList], frozen=True):
@@ -341,6 +341,15 @@ class RemoveNode(Question[NodeRemoved], frozen=True):
     node: str
 
 
+class RevokeNode(Question[NodeRevoked], frozen=True):
+    verb, body, needs = "node.revoke", NodeRevoked, "admin"
+    node: Id
+
+
+class ReadRevoked(Question[RevocationList], frozen=True):
+    verb, body = "broker.crl", RevocationList
+
+
 class EnrolNodes(Question[TicketList], frozen=True):
     """A one-time key for each node, in place of the one that it has. The same token gets the same keys again. Refused unless the request
     is signed, because only then is the reply sealed."""
@@ -352,15 +361,6 @@ class EnrolNodes(Question[TicketList], frozen=True):
     site: IdOrNone = ""
     expires_s: Annotated[float, Meta(gt=0, le=LONGEST_TICKET_S)] = 3600.0
     replace: bool = False
-
-
-class RevokeNode(Question[NodeRevoked], frozen=True):
-    verb, body, needs = "node.revoke", NodeRevoked, "admin"
-    node: Id
-
-
-class ReadRevoked(Question[RevocationList], frozen=True):
-    verb, body = "broker.crl", RevocationList
 
 
 class ListDevices(Question[DeviceList], frozen=True):
@@ -396,55 +396,5 @@ class ReadTree(Question[TreeReply], frozen=True):
     spec: dict[str, Any] | None = None
 
 
-QUESTIONS: Final[dict[str, type[Question[Any]]]] = {
-    each.verb: each
-    for each in (
-        Ping,
-        SubmitJob,
-        PlanJob,
-        ListJobs,
-        ReadJob,
-        StopJob,
-        CancelJob,
-        PauseJob,
-        ResumeJob,
-        RemoveJob,
-        ReadLog,
-        ReadWorkerLog,
-        ReadDataStats,
-        FetchResult,
-        OpenFile,
-        PutFile,
-        ReadUpload,
-        ListModels,
-        ReadModel,
-        PushModel,
-        PushModule,
-        PushWeights,
-        ReadPush,
-        TagModel,
-        RemoveModel,
-        OpenInference,
-        ReadRollout,
-        StartRollout,
-        SteerRollout,
-        StartLoop,
-        ReadLoops,
-        StopLoop,
-        ListNodes,
-        ReadTop,
-        ReadNode,
-        DrainNode,
-        SetNode,
-        RemoveNode,
-        RevokeNode,
-        ReadRevoked,
-        EnrolNodes,
-        ListDevices,
-        AddDevices,
-        RevokeDevices,
-        ReadAudit,
-        ReadTree,
-    )
-}
+QUESTIONS: Final[dict[str, type[Question[Any]]]] = {each.verb: each for each in Question.__subclasses__()}
 """verb -> its question."""

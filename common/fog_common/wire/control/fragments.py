@@ -17,6 +17,7 @@ from fog_common.errors import TooLarge, WireError
 from fog_common.ids import COORDINATOR
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Control, MessagePart
+from fog_common.wire.types import decoded
 
 PART_BYTES: Final = 100_000
 """Payload of a part, in bytes, also where the sender's own broker takes more: a broker on the way may take only 128 KB (AWS IoT)."""
@@ -75,7 +76,8 @@ class ControlCodec:
         self._sent = 0
         self._limit = PART_BYTES
         self._senders: dict[str, _Sender] = {}
-        self._waiting = 0
+        self.waiting_bytes = 0
+        """Of unfinished messages."""
 
     # -- out ---------------------------------------------------------------------------------
 
@@ -97,11 +99,6 @@ class ControlCodec:
         return [messages.encode(MessagePart(id, index, len(data), piece)) for index, piece in enumerate(data)]
 
     # -- in ----------------------------------------------------------------------------------
-
-    @property
-    def waiting_bytes(self) -> int:
-        """Of unfinished messages."""
-        return self._waiting
 
     def message(self, sender: str, kind: str, payload: bytes) -> Control | None:
         """The message that `payload` is or completes; None while parts of it are missing, and for a part that came before.
@@ -147,25 +144,25 @@ class ControlCodec:
             known = _Unfinished(part.id, 0)
         sender.messages[kind] = known
         sender.size += known.size
-        self._waiting += known.size
+        self.waiting_bytes += known.size
         self._make_room(sender)
         return whole
 
     def _forget(self, sender: _Sender, kind: str) -> None:
         if (gone := sender.messages.pop(kind, None)) is not None:
             sender.size -= gone.size
-            self._waiting -= gone.size
+            self.waiting_bytes -= gone.size
 
     def _make_room(self, sender: _Sender) -> None:
         """A sender over its bounds loses its oldest message; over those of all, the one with the most bytes does. So a flood harms its sender."""
         while sender.size > MAX_MESSAGE_BYTES or len(sender.messages) > MAX_OPEN:
             self._forget(sender, next(iter(sender.messages)))
-        while self._waiting > MAX_WAITING_BYTES:
+        while self.waiting_bytes > MAX_WAITING_BYTES:
             most = max(self._senders.values(), key=lambda each: each.size)
             self._forget(most, next(kind for kind, message in most.messages.items() if message.size))
         while len(self._senders) > MAX_SENDERS:
             oldest = self._senders.pop(next(iter(self._senders)))
-            self._waiting -= oldest.size
+            self.waiting_bytes -= oldest.size
 
 
 def _check(part: MessagePart) -> None:
@@ -194,8 +191,5 @@ _builtins_decoder = msgspec.msgpack.Decoder(_BuiltinsBytes)
 
 def _builtins_bytes(payload: bytes) -> int:
     """Bytes of job files, arguments and bodies in a message, before any of them is decoded. WireError if it is malformed."""
-    try:
-        found = _builtins_decoder.decode(payload)
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise WireError(f"control message: {error}") from None
+    found = decoded(_builtins_decoder, payload, "control message")
     return len(found.arguments) + len(found.body) + sum(len(job.spec) for job in found.jobs)

@@ -7,8 +7,8 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta, Struct
 
-from fog_common.errors import TooLarge, WireError
-from fog_common.wire.types import Hash, Whole
+from fog_common.errors import TooLarge
+from fog_common.wire.types import Hash, Whole, decoded
 
 LEAST_PIECE_BYTES: Final = 16 << 10
 MOST_PIECE_BYTES: Final = 4 << 20
@@ -51,7 +51,4 @@ def decode(payload: bytes) -> PieceMessage | None:
         return None
     if len(payload) > MAX_QUERY_BYTES:
         raise TooLarge(len(payload), MAX_QUERY_BYTES, "message about a file")
-    try:
-        return _decoder.decode(payload)
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise WireError(f"message about a file: {error}") from None
+    return decoded(_decoder, payload, "message about a file")

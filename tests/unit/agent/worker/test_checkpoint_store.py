@@ -14,9 +14,10 @@ import pytest
 from msgspec.structs import replace
 
 from fog_agent.worker.checkpoint_queue import RETRY_S, CheckpointQueue
-from fog_agent.worker.checkpoint_store import OWN_BYTES, CheckpointStore, CheckpointThread, Saved, SaveRefused, SaveUnfit
+from fog_agent.worker.checkpoint_store import CheckpointStore, CheckpointThread, Saved, SaveRefused, SaveUnfit
 from fog_common.compat.formats import FormatError
 from fog_common.errors import WireError
+from fog_common.files.spill_to_disk import RESERVED_BYTES
 from fog_common.runtime.checkpoints import record as checkpoints
 from fog_common.runtime.checkpoints.index import CheckpointIndex, kept
 from fog_common.runtime.checkpoints.record import Codebook, Program, Record
@@ -27,6 +28,10 @@ from fog_sim.disk import JobDisk
 from support.few import few
 
 TASKS = ("server", "trainer-0", "trainer-1")
+
+
+def digests(shelf: CheckpointIndex) -> set[str]:
+    return {digest for records in shelf._records.values() for record in records.values() for digest in record.digests()}
 
 
 def content(name: str) -> bytes:
@@ -41,7 +46,7 @@ def record(task: str, label: int, names: tuple[str, ...], covered: int | None = 
 
 def shape(shelf: CheckpointIndex) -> tuple[dict[str, tuple[int, ...]], dict[str, tuple[int, ...]], set[str]]:
     """What a host sees of a shelf: (labels, replicas, digests)."""
-    return {task: shelf.labels(task) for task in TASKS}, dict(shelf.replicas()), shelf.digests()
+    return {task: shelf.labels(task) for task in TASKS}, dict(shelf.replicas()), digests(shelf)
 
 
 def test_the_last_two_labels_stay_and_what_is_above_the_written_one_goes():
@@ -90,10 +95,10 @@ def test_store_simulated_disk_and_shelf_agree_also_after_a_restart(tmp_path: Pat
             assert shape(store.load()) == shape(shelf)
         assert shape(disk.load()) == shape(shelf)
         assert label in shelf.labels(task), "what was just written is there"
-        assert set(disk.blobs) == shelf.digests()
+        assert set(disk.blobs) == digests(shelf)
     loaded = CheckpointStore(tmp_path, "digits").load()
     assert shape(loaded) == shape(shelf)
-    assert {path.name for path in (tmp_path / "jobs" / "digits" / "blobs").iterdir()} == shelf.digests()
+    assert {path.name for path in (tmp_path / "jobs" / "digits" / "blobs").iterdir()} == digests(shelf)
     assert all(loaded.newest(task) == shelf.newest(task) for task in TASKS)
 
 
@@ -168,7 +173,7 @@ def test_a_refused_copy_does_not_hold_up_own_saves():
 def test_copies_do_not_fill_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     made, held = record("server", 1, ("a",))
     store = CheckpointStore(tmp_path, "digits")
-    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(total=32 << 30, free=OWN_BYTES))
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(total=32 << 30, free=RESERVED_BYTES))
     with pytest.raises(OSError, match="no room for a replica"):
         store.write(made, True, held.get)
     store.write(made, False, held.get)

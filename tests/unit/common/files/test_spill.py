@@ -18,7 +18,8 @@ from fog_common.files.folder import FileFolder
 from fog_common.files.spill_to_disk import SpillFolder
 from fog_common.runtime.checkpoints.record import Record
 from fog_common.runtime.machine import Blob
-from fog_common.transfer.endpoint import Content, Endpoint, TransferLimits
+from fog_common.transfer.endpoint import Endpoint
+from fog_common.transfer.messages import Content, TransferLimits
 from support.letternet import JOB, Net, Weather
 
 MODEL = random.Random(0).randbytes(60_000)

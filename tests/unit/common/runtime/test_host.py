@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fog_common.runtime.effects import Persist
 from fog_common.runtime.machine import Blob, Cast, Command, Delivered, Finish, Handle, Run, Save, Send, WakeAt
-from fog_common.transfer.endpoint import TransferLimits
+from fog_common.transfer.messages import TransferLimits
 from support.puppets import Puppets, Word, gone, moved, peer
 
 ROOT, LEAF, NEAR = peer("root", "n"), peer("leaf", "m"), peer("near", "n")

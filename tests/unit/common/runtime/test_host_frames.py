@@ -10,7 +10,7 @@ from fog_agent.worker.message_cost import _host
 from fog_common.runtime.effects import Compute
 from fog_common.runtime.host.garbage_collection import sweep
 from fog_common.runtime.host.host import Host
-from fog_common.transfer.endpoint import PublishFrame
+from fog_common.transfer.messages import PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.control.messages import DesiredJob
 

@@ -8,14 +8,16 @@ import blake3
 import pytest
 from msgspec.structs import replace
 
+from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.worker import hosting
+from fog_common.bus.base import BrokerConfig
 from fog_common.runtime.checkpoints.closed_rounds import ClosedRounds
 from fog_common.runtime.checkpoints.record import Record
 from fog_common.runtime.effects import Fetch, Missing, Persist, Replica
 from fog_common.runtime.host import inbound
 from fog_common.runtime.host.host import Host
 from fog_common.runtime.machine import Blob, Command, Finish, Peer, RoundRecord
-from fog_common.transfer.endpoint import PublishFrame
+from fog_common.transfer.messages import PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_lab.campaigns import chaos
@@ -59,10 +61,8 @@ class Net:
         bench = StandinBackend(JOB, {"trainer-0": 0, "trainer-1": 1}, 2)
         first = table(1, "cloud-1")
         disk = self.disks[node]
-        host = self.hosts[node] = hosting.open_host(
-            first, JOB, node=node, site=SITES[node], tier="edge", fleet="main", incarnation=incarnation, codec=bench,
-            disk=disk, shelf=disk.load(), chunk_bytes=4096,
-        )  # fmt: skip
+        setup = WorkerSetup(node, SITES[node], "edge", "main", BrokerConfig(), "", first.job, incarnation, chunk_bytes=4096)
+        host = self.hosts[node] = hosting.open_host(setup, first, hosting.Prepared(JOB, bench, disk, disk.load()), None)
         return host
 
     def place(self, desired: DesiredJob, *nodes: str) -> None:

@@ -17,7 +17,8 @@ from fog_common.runtime.host.host import Host
 from fog_common.runtime.machine import Blob, Cancel, Command, Delivered, Event, Failed, Machine, Measure, Peer, Ran, Rewind, Run, Send, Started
 from fog_common.runtime.refs import BlobTable, Refs
 from fog_common.telemetry.metrics import refused
-from fog_common.transfer.endpoint import Address, Endpoint
+from fog_common.transfer.endpoint import Endpoint
+from fog_common.transfer.messages import Address
 from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update

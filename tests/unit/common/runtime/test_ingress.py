@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from fog_common.runtime.delivery.ingress_sessions import UNACKNOWLEDGED
 from fog_common.runtime.machine import Save, Send
 from fog_common.wire import topics
+from support.endpoints import outstanding
 from support.few import draws
 from support.puppets import Asker, Puppets, Word, gone, peer
 
@@ -80,9 +81,9 @@ def test_after_a_table_without_it_it_is_refused_and_its_answers_are_forgotten():
     puppets.askers = {}  # its line is dead when the answer leaves
     puppets.settle()
     host = puppets.hosts["n"]
-    assert host.mail.under_way("server") and host.endpoint.pending()
+    assert host.mail.under_way("server") and outstanding(host.endpoint)
     puppets.place()
-    assert not host.mail.under_way("server") and not host.endpoint.pending()
+    assert not host.mail.under_way("server") and not outstanding(host.endpoint)
     puppets.askers = {"gateway": gateway}
     ask(puppets, gateway, text="again")
     assert puppets.heard("server") == ["Started", "word ask"]

@@ -6,8 +6,9 @@ import msgspec
 
 from fog_common.runtime.delivery import ingress_sessions
 from fog_common.runtime.machine import Delivered, Send
-from fog_common.transfer.endpoint import PublishFrame
+from fog_common.transfer.messages import PublishFrame
 from fog_common.wire import topics
+from support.endpoints import outstanding
 from support.puppets import Asker, Puppet, Puppets, Word, peer
 
 USERS = {"ada": ("server",), "bob": ("server",)}
@@ -40,7 +41,7 @@ def test_each_session_hears_its_own_answers_once():
     puppets = job()
     assert [answered(puppets, *who) for who in (("ada", 1, 5), ("ada", 2), ("bob", 1), ("ada", 1, 6))] == [["ada 1"], ["ada 2"], ["bob 1"], ["ada 1"]]
     assert answered(puppets, "ada", 1, 5) == answered(puppets, "ada", 1, 6) == []
-    assert len(puppets.hosts["n"].endpoint.pending()) == 3
+    assert len(outstanding(puppets.hosts["n"].endpoint)) == 3
 
 
 def test_nobody_asks_in_the_name_of_another_user_or_session():
@@ -56,10 +57,10 @@ def test_sessions_are_bounded_in_number_and_bytes_and_leave_nothing(monkeypatch)
     monkeypatch.setattr(ingress_sessions, "CALLS_BYTES", 25_000)
     puppets = job()
     host = puppets.hosts["n"]
-    assert all(answered(puppets, "ada", session) for session in range(20)) and len(host.endpoint.pending()) == 4
-    assert all(answered(puppets, "ada", session, text="a" * 10_000) for session in range(4)) and len(host.endpoint.pending()) == 2
+    assert all(answered(puppets, "ada", session) for session in range(20)) and len(outstanding(host.endpoint)) == 4
+    assert all(answered(puppets, "ada", session, text="a" * 10_000) for session in range(4)) and len(outstanding(host.endpoint)) == 2
     puppets.later(ingress_sessions.IDLE_S)
-    kept = (host.endpoint._sender.outbox._streams, host.endpoint._receiver._sources, host.mail.written, host.mail.sends(), host.endpoint.pending())
+    kept = (host.endpoint._sender.outbox._streams, host.endpoint._receiver._sources, host.mail.written, host.mail.sends(), outstanding(host.endpoint))
     assert not any(kept)
 
 
@@ -67,4 +68,4 @@ def test_sessions_end_with_their_users_place_in_the_table():
     puppets = job()
     assert answered(puppets, "ada", 1)
     puppets.place(ingress={"bob": ("server",)})
-    assert puppets.hosts["n"].endpoint.pending() == answered(puppets, "ada", 1, 2) == []
+    assert outstanding(puppets.hosts["n"].endpoint) == answered(puppets, "ada", 1, 2) == []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from fog_common.runtime.machine import Run, Save
 from fog_common.runtime.replicas.timeouts import LEAST_BYTES, PATIENCE_S, Timeouts
+from support.endpoints import outstanding
 from support.puppets import Puppets, moved, peer
 
 ROOT, LEAF, NEAR = peer("root", "n"), peer("leaf-0", "m"), peer("near", "k")
@@ -97,7 +98,7 @@ def test_who_asks_again_and_again_for_a_save_has_one_answer_on_its_way():
         for route, payload in [each for each in puppets.carried if each[0].target == "m"]:
             puppets.hosts["m"].on_frame(puppets.now, route, payload)
         puppets.settle()
-    assert len(puppets.hosts["m"].endpoint.pending()) == 1
+    assert len(outstanding(puppets.hosts["m"].endpoint)) == 1
 
 
 def test_who_gets_on_too_slowly_is_waited_for_no_longer():

@@ -14,7 +14,8 @@ from fog_common.errors import WireError
 from fog_common.sealing import sealer as sealing
 from fog_common.sealing.sealer import FrameKey, Sealer, user_key
 from fog_common.transfer.blobs import MemoryBlobs
-from fog_common.transfer.endpoint import Address, Content, Endpoint, PublishFrame, TransferLimits
+from fog_common.transfer.endpoint import Endpoint
+from fog_common.transfer.messages import Address, Content, PublishFrame, TransferLimits
 from fog_common.wire import topics
 from fog_common.wire.types import CipherName
 from support.few import draws

@@ -17,10 +17,11 @@ from hypothesis import strategies as st
 from fog_common.errors import WireError
 from fog_common.transfer import frames
 from fog_common.transfer.assembly import Assembly
-from fog_common.transfer.endpoint import PublishFrame, TransferLimits
 from fog_common.transfer.frames import Ack, BlobPart, BlobState, Chunk, LetterState, Offer, StateProbe
+from fog_common.transfer.messages import PublishFrame, TransferLimits
 from fog_common.transfer.number_sets import Ranges, beyond_bytes, bits, mask_of
 from fog_common.wire import topics
+from support.endpoints import in_flight, outstanding
 from support.few import draws
 from support.letternet import JOB, KIND, Net, Site, content
 
@@ -194,11 +195,11 @@ def test_bytes_that_do_not_match_their_name_are_asked_for_again_and_then_refused
     assert other.endpoint.rejected == {"wrong_hash": 3}
     assert ada.refused == [("k", "bob", "wrong_hash")]
     assert other.arrived == []
-    assert ada.endpoint.pending() == []
+    assert outstanding(ada.endpoint) == []
 
 
 def frames_meta(digest: str, size: int) -> Any:
-    from fog_common.transfer.endpoint import BlobMeta
+    from fog_common.transfer.messages import BlobMeta
 
     return BlobMeta(digest, size)
 
@@ -217,7 +218,7 @@ def test_acks_of_chunks_that_do_not_exist_are_refused() -> None:
     ):
         ada.endpoint.on_frame(0.0, route, frames.encode(Ack(1, 1, 1, 0, 10, blobs=(state,))))
     assert ada.endpoint.rejected == {"malformed": 4}
-    assert ada.endpoint.pending() == [("k", "bob", 300_000, 0.0)]
+    assert outstanding(ada.endpoint) == [("k", "bob", 300_000)]
 
 
 messages = st.one_of(
@@ -304,7 +305,7 @@ def test_nothing_that_a_peer_sends_raises(payloads: list[bytes], data: Any) -> N
         site.endpoint.on_timer(now)
         for output in site.endpoint.take():
             assert not isinstance(output, PublishFrame) or len(output.payload) <= 1024 + 64
-    assert site.endpoint.in_flight("ada") >= 0
+    assert in_flight(site.endpoint, "ada") >= 0
 
 
 # -- the small parts -----------------------------------------------------------------------

@@ -14,11 +14,12 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from fog_common.transfer import frames
-from fog_common.transfer.endpoint import Address, Endpoint, PublishFrame, TransferLimits
+from fog_common.transfer.endpoint import Endpoint
 from fog_common.transfer.frames import BlobPart, Chunk, Offer, StateProbe
 from fog_common.transfer.incoming import REMEMBERED
+from fog_common.transfer.messages import Address, PublishFrame, TransferLimits
 from fog_common.wire import topics
-from support.endpoints import SMALL, noise
+from support.endpoints import SMALL, noise, outstanding
 from support.few import draws
 from support.letternet import KIND, Net, Site, content
 
@@ -287,7 +288,7 @@ def test_tables_reach_members_in_any_order(seed: int, views: int, size: int):
     assert {letter.content.sender + letter.content.to for site in sites.values() for letter in site.arrived} == {
         a + b for a in names for b in names if a != b
     }
-    assert all(len(site.arrived) == 2 and not site.endpoint.pending() for site in sites.values())
+    assert all(len(site.arrived) == 2 and not outstanding(site.endpoint) for site in sites.values())
 
 
 # -- mutated frames ------------------------------------------------------------------------

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fog_common.transfer.broadcast import PACE, CastPace
-from fog_common.transfer.endpoint import TransferLimits
+from fog_common.transfer.messages import TransferLimits
 from support.letternet import Net, content
 from support.lines import grown, lines_by_file
 

@@ -9,7 +9,8 @@ import pytest
 from fog_common.crypto.primitives import PRIMITIVES
 from fog_common.sealing.sealer import Sealer
 from fog_common.transfer import endpoint, frames, outgoing
-from fog_common.transfer.endpoint import Endpoint, PublishFrame, TransferLimits
+from fog_common.transfer.endpoint import Endpoint
+from fog_common.transfer.messages import PublishFrame, TransferLimits
 from fog_common.wire import topics
 from support.letternet import JOB, KIND, Net, Site, Weather, content, new_key
 

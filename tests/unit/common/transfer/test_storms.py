@@ -11,8 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fog_common.transfer import frame_sizes
-from fog_common.transfer.endpoint import BlobMeta, TransferLimits
 from fog_common.transfer.frame_sizes import LinkRates
+from fog_common.transfer.messages import BlobMeta, TransferLimits
+from support.endpoints import in_flight, outstanding
 from support.few import draws
 from support.letternet import KIND, Net, Site, Weather, content
 
@@ -108,7 +109,7 @@ class Story:
     def give_up(self, node: str) -> None:
         """The sender forgets the node, as when it is declared gone, and sends again what has not arrived there."""
         ada, there = self.net.sites["ada"], self.net.sites[node]
-        pending = [key for key, to, _, _ in ada.endpoint.pending() if to == node]
+        pending = [key for key, to, _ in outstanding(ada.endpoint) if to == node]
         ada.endpoint.forget_peer(node)
         for key in pending:
             body, blobs = self.want[key, node]
@@ -145,7 +146,7 @@ def play(seed: int, weather: Weather, limits: TransferLimits, nodes: int, letter
 def all_is_well(story: Story) -> None:
     net, ada = story.net, story.net.sites["ada"]
     assert set(ada.acked) == set(story.want)
-    assert ada.endpoint.pending() == []
+    assert outstanding(ada.endpoint) == []
     for site in story.sites:
         names = [(letter.node, letter.incarnation, letter.id, letter.view) for letter in site.arrived]
         assert len(names) == len(set(names))
@@ -188,7 +189,7 @@ def test_windows_hold_in_any_weather(seed: int, weather: Weather, limits: Transf
 
     def watch(net: Net) -> None:
         for node in story.nodes:  # one letter may always go, so that chunks never hold up all letters
-            assert net.sites["ada"].endpoint.in_flight(node) <= limits.window_chunks + 1
+            assert in_flight(net.sites["ada"].endpoint, node) <= limits.window_chunks + 1
 
     story.net.watch = watch
     story.net.run()
@@ -226,7 +227,7 @@ def test_peers_that_send_the_same_blobs_to_each_other(seed: int, weather: Weathe
     for name in names:
         endpoint = net.sites[name].endpoint
         assert set(net.sites[name].acked) == want[name]
-        assert endpoint.pending() == []
+        assert outstanding(endpoint) == []
         assert endpoint.digests() == set()
         assert not any(source.assemblies for source in endpoint._receiver._sources.values())
     for site in every:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Peer
 from fog_common.runtime.placement_table import Table
-from fog_common.transfer.endpoint import Address
+from fog_common.transfer.messages import Address
 from fog_common.wire.control.messages import Desired, Placement, encode
 from fog_coordinator.fleet.contacts import Contacts
 from fog_coordinator.fleet.table_excerpts import Excerpts

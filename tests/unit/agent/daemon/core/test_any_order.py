@@ -77,7 +77,7 @@ class Orders(RuleBasedStateMachine):
 
     @rule()
     def disconnect(self) -> None:
-        self.core.on_disconnected(self.now)
+        self.core.on_disconnected()
         self.perform()
 
     @rule(names=st.permutations(JOBS), count=st.integers(0, 3), back=st.integers(0, 2), floor=st.integers(0, 3), release=st.booleans())

@@ -64,7 +64,7 @@ class Download:
 
     def outage(self, seconds: float) -> None:
         self.arriving, self.free_at = [], self.now
-        self.core.on_disconnected(self.now)
+        self.core.on_disconnected()
         self.run(seconds)
         self.sender.drop_idle(self.now)
         self.core.on_connected(self.now)

@@ -51,7 +51,7 @@ def test_a_second_sigterm_does_not_wait():
 def test_sigterm_while_the_broker_is_away_says_goodbye_when_it_is_back():
     core = fresh(drain_s=20.0)
     core.on_message(desired(1, wanted("a")), COORDINATOR, 2.0)
-    core.on_disconnected(2.5)
+    core.on_disconnected()
     core.take()
     core.on_stop(3.0)
     assert "StopWorker" not in kinds(core.take())
@@ -66,7 +66,7 @@ def test_sigterm_while_the_broker_is_away_says_goodbye_when_it_is_back():
 def test_sigterm_while_the_broker_stays_away_ends_at_the_limit():
     core = fresh(drain_s=20.0)
     core.on_message(desired(1, wanted("a")), COORDINATOR, 2.0)
-    core.on_disconnected(2.5)
+    core.on_disconnected()
     core.on_stop(3.0)
     core.take()
     assert core.next_timer() == 23.0

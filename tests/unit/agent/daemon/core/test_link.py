@@ -34,7 +34,7 @@ def echoed(core: AgentCore, now: float, limit: int, bytes_s: float = 1e7, hangs_
             if length <= limit:
                 core.on_message(probe, "pi-1", now)
             elif hangs_up:
-                core.on_disconnected(now)
+                core.on_disconnected()
                 return lengths, now
     return lengths, now
 
@@ -91,12 +91,12 @@ def test_a_broker_that_hangs_up_on_long_messages_has_a_limit_too():
 def test_a_limit_that_is_gone_is_noticed_on_the_next_connection_and_a_new_one_when_a_transfer_is_stuck():
     core = core_of()
     _, now = connected(core, 1.0, 100_000)
-    core.on_disconnected(now)
+    core.on_disconnected()
     core.on_connected(now)
     _, now = connected(core, now, 10**9)
     assert core.profile.payload_bytes == 0
     core.on_message(desired(1, wanted("digits")), COORDINATOR, now)
-    core.on_disconnected(now)
+    core.on_disconnected()
     core.on_connected(now)
     assert connected(core, now, 50_000)[0] == []
     for at in (now, now + STUCK_S + 1.0):

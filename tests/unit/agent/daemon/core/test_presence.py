@@ -38,7 +38,7 @@ def test_a_fleet_that_reconnects_does_not_announce_in_step():
         core = AgentCore("pi-1", "n1", PROFILE, seed=seed)
         core.on_connected(0.0)
         core.on_timer(0.05)
-        core.on_disconnected(10.0)
+        core.on_disconnected()
         core.on_connected(20.0)
         times.append(core.next_timer())
     assert max(times) - min(times) > 1.0 and all(20.0 <= time <= 22.0 for time in times)

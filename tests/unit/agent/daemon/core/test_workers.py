@@ -222,7 +222,7 @@ def test_reports_of_an_older_incarnation_are_ignored():
 def test_workers_go_on_and_are_restarted_while_the_broker_is_away():
     core = fresh()
     core.on_message(desired(1, wanted("a")), COORDINATOR, 2.0)
-    core.on_disconnected(3.0, "network down")
+    core.on_disconnected()
     core.take()
     core.on_worker_exited("a", 1, 1, 4.0)
     core.on_timer(6.0)
@@ -232,7 +232,7 @@ def test_workers_go_on_and_are_restarted_while_the_broker_is_away():
 
 def test_nothing_is_due_while_idle_and_offline():
     core = fresh()
-    core.on_disconnected(3.0)
+    core.on_disconnected()
     assert core.next_timer() is None
 
 
@@ -283,7 +283,7 @@ def test_nothing_is_forgotten_while_nobody_says_what_is_wanted():
     core = fresh(incarnations={"old": 3})
     assert forgotten(core, 1e6) == [], "no word of a coordinator"
     core.on_message(desired(1), COORDINATOR, 1e6)
-    core.on_disconnected(1e6 + 3000, "")
+    core.on_disconnected()
     core.on_connected(2e6)
     assert forgotten(core, 2e6 + 1) == [], "an hour of one connection, not of absence"
     core.on_message(desired(2, wanted("old")), COORDINATOR, 2e6 + 2)
@@ -333,7 +333,7 @@ def test_a_worker_is_not_blamed_for_a_broker_that_is_away():
     core = fresh()
     core.on_message(desired(1, wanted("a")), COORDINATOR, 2.0)
     connecting(core, 10.0)
-    core.on_disconnected(20.0)
+    core.on_disconnected()
     for second in range(21, 101):
         connecting(core, float(second))
         core.on_timer(float(second))

@@ -7,8 +7,9 @@ from fog_common import buffers
 from fog_common.files.spill_to_disk import SpillFolder
 from fog_common.transfer import frames
 from fog_common.transfer import receiver as receiver_module
-from fog_common.transfer.endpoint import Endpoint, Transfer, TransferLimits
+from fog_common.transfer.endpoint import Endpoint
 from fog_common.transfer.frame_sizes import MIN_FRAME_BYTES, LinkRates
+from fog_common.transfer.messages import Transfer, TransferLimits
 from support.endpoints import SMALL, chunk_of, group, noise, only, pair
 from support.letternet import JOB, Net, content, new_key
 

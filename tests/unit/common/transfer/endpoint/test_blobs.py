@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from fog_common.errors import FogError, TooLarge
-from fog_common.transfer.endpoint import Address, BlobMeta, PublishFrame, TransferLimits
-from support.endpoints import SMALL, chunk_of, noise, only, pair
+from fog_common.transfer.messages import Address, BlobMeta, PublishFrame, TransferLimits
+from support.endpoints import SMALL, chunk_of, in_flight, noise, only, outstanding, pair
 from support.letternet import KIND, Net, Weather, content
 
 
@@ -18,7 +18,7 @@ def test_a_letter_without_blobs_is_two_frames() -> None:
     net.run()
     (letter,) = bob.arrived
     assert letter.content == content("server", "trainer-1", b"hello")
-    assert (letter.view, letter.root_saved, letter.incarnation, letter.node, letter.cast) == (3, 7, 1, "ada", False)
+    assert (letter.view, letter.root_saved, letter.incarnation, letter.node) == (3, 7, 1, "ada")
     assert ada.acked == [("k", "bob")]
     assert net.frames == 2
 
@@ -221,10 +221,10 @@ def test_a_frozen_receiver_is_asked_ever_more_rarely_and_its_queue_stays_small()
     net.freeze("bob", until=300.0)
     net.run(until=299.0)
     assert len(bob.backlog) <= SMALL.window_chunks + 15
-    assert ada.endpoint.in_flight("bob") <= SMALL.window_chunks + 1
+    assert in_flight(ada.endpoint, "bob") <= SMALL.window_chunks + 1
     net.run()
     assert len(bob.arrived) == 50
-    assert ada.endpoint.pending() == []
+    assert outstanding(ada.endpoint) == []
 
 
 def test_windows_are_never_exceeded_and_used() -> None:
@@ -233,7 +233,7 @@ def test_windows_are_never_exceeded_and_used() -> None:
     for number in range(10):
         ada.endpoint.send(0.0, bob.address, content("s", "t", b"", ada.add(noise(100_000, number))), number)
     most: list[int] = []
-    net.watch = lambda net: most.append(ada.endpoint.in_flight("bob"))
+    net.watch = lambda net: most.append(in_flight(ada.endpoint, "bob"))
     net.run()
     assert max(most) in {SMALL.window_chunks, SMALL.window_chunks + 1}
     assert len(bob.arrived) == 10
@@ -246,7 +246,7 @@ def test_many_senders_together_keep_the_receivers_inbox_bounded() -> None:
     for number, site in enumerate(senders):
         site.endpoint.send(0.0, root.address, content("s", "t", b"", site.add(noise(300_000, number))), "k")
     most: list[int] = []
-    net.watch = lambda net: most.append(sum(site.endpoint.in_flight("root") for site in senders) if net.now > 0.01 else 0)
+    net.watch = lambda net: most.append(sum(in_flight(site.endpoint, "root") for site in senders) if net.now > 0.01 else 0)
     net.run()
     assert len(root.arrived) == 10
     assert max(most) <= 60
@@ -287,16 +287,16 @@ def test_what_cannot_be_sent_is_refused_here_with_its_numbers() -> None:
     with pytest.raises(FogError, match="is not here"):
         ada.endpoint.send(0.0, to, content("s", "t", b"", BlobMeta("0" * 64, 5)), "k")
     assert ada.endpoint.take() == []
-    assert ada.endpoint.pending() == []
+    assert outstanding(ada.endpoint) == []
 
 
 def test_pending_says_what_is_missing_since_when() -> None:
     net = Net()
     ada, bob = pair(net, SMALL)
     ada.endpoint.send(1.5, bob.address, content("s", "t", b"", ada.add(noise(100_000))), "k")
-    assert ada.endpoint.pending() == [("k", "bob", 100_000, 1.5)]
+    assert outstanding(ada.endpoint) == [("k", "bob", 100_000)]
     net.run(until=0.05)
-    ((_, _, left, _),) = ada.endpoint.pending()
+    ((_, _, left),) = outstanding(ada.endpoint)
     assert 0 < left < 100_000
     net.run()
-    assert ada.endpoint.pending() == []
+    assert outstanding(ada.endpoint) == []

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from fog_common.transfer import frames
-from fog_common.transfer.endpoint import TransferLimits
-from support.endpoints import SMALL, chunk_of, group, noise, only
+from fog_common.transfer.messages import TransferLimits
+from support.endpoints import SMALL, chunk_of, group, noise, only, outstanding
 from support.letternet import Net, content
 
 
@@ -128,9 +128,9 @@ def test_a_forgotten_member_no_longer_counts() -> None:
     net.freeze("n0", until=10_000.0)
     ada.endpoint.cast(0.0, "hall", "trainer", [node.address for node in nodes], content("s", "trainer", b"", ada.add(noise(200_000))), "k")
     net.run(until=5.0)
-    assert [node for _, node, _, _ in ada.endpoint.pending()] == ["n0"]
+    assert [node for _, node, _ in outstanding(ada.endpoint)] == ["n0"]
     ada.endpoint.forget_peer("n0")
-    assert ada.endpoint.pending() == []
+    assert outstanding(ada.endpoint) == []
     assert ada.endpoint.digests() == set()
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from fog_common.transfer.endpoint import Arrived, PublishFrame
+from fog_common.transfer.messages import Arrived, PublishFrame
 from fog_common.wire import topics
-from support.endpoints import SMALL, noise, only, pair
+from support.endpoints import SMALL, noise, only, outstanding, pair
 from support.letternet import Net, content
 
 # -- the host's decision -------------------------------------------------------------------
@@ -46,7 +46,7 @@ def test_letters_without_haste_share_an_ack_after_half_a_window_or_a_short_time(
     (ack,) = outputs
     assert isinstance(ack, PublishFrame)
     ada.endpoint.on_frame(0.1, topics.parse(ack.topic), ack.payload)
-    assert ada.endpoint.pending() == []
+    assert outstanding(ada.endpoint) == []
 
 
 def test_a_stale_letter_waits_for_the_next_view() -> None:
@@ -73,7 +73,7 @@ def test_a_letter_refused_for_another_reason_is_over() -> None:
     ada.endpoint.send(0.0, bob.address, content("s", "t", b""), "k")
     net.run()
     assert ada.refused == [("k", "bob", "no_such_task")]
-    assert ada.endpoint.pending() == []
+    assert outstanding(ada.endpoint) == []
 
 
 def test_a_parked_letter_that_is_refused_as_stale_later_comes_again_under_the_newer_view() -> None:
@@ -116,7 +116,7 @@ def test_a_forgotten_peer_gets_nothing_more() -> None:
     sent = net.frames
     net.run(until=400.0)
     assert net.frames - sent <= 1  # an acknowledgement that was due
-    assert ada.endpoint.pending() == []
+    assert outstanding(ada.endpoint) == []
     assert ada.endpoint.digests() == set()
     ada.endpoint.send(net.now, bob.address, content("s", "t", b"again"), "k")
     net.run()

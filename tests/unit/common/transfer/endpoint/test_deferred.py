@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from fog_common.transfer.endpoint import TransferLimits
-from support.endpoints import noise, only
+from fog_common.transfer.messages import TransferLimits
+from support.endpoints import noise, only, outstanding
 from support.letternet import Net, Weather, content, meta
 
 
@@ -32,7 +32,7 @@ def test_a_blob_that_a_neighbour_brings_costs_its_sender_nothing(size: int, firs
     assert [letter.content.body for letter in member.arrived] == [b"bytes", b"word"]
     assert (head.acked, neighbour.acked) == ([("word", "member")], [("bytes", "member")])
     assert sum(net.payload_bytes.values()) < size + 1500 + 0.01 * size
-    assert member.endpoint.pending() == head.endpoint.pending() == []
+    assert outstanding(member.endpoint) == outstanding(head.endpoint) == []
 
 
 @pytest.mark.parametrize("brought", ["nothing", "other bytes"])

@@ -7,7 +7,7 @@ import pytest
 
 from fog_common.runtime.refs import BlobTable
 from fog_common.transfer import frames
-from fog_common.transfer.endpoint import PublishFrame, TransferLimits
+from fog_common.transfer.messages import PublishFrame, TransferLimits
 from fog_common.wire import topics
 from support.endpoints import SMALL, noise, pair
 from support.letternet import Net, Weather, content

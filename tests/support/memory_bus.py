@@ -9,12 +9,15 @@ Events are delivered within the call that causes them (never nested), or with `m
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable
 
 from fog_common.bus.base import BusEvent, Connected, Disconnected, LinkStats, OnEvent, Received, Will
 from fog_common.bus.send_queue import MAX_BYTES, MAX_CONTROL, Queued, SendQueue
 from fog_common.errors import TooLarge
+
+log = logging.getLogger(__name__)
 
 
 def matches(pattern: str, topic: str) -> bool:
@@ -160,7 +163,6 @@ class MemoryBus:
         self.filters: dict[str, int] = {}
         self.up = False
         self.max_payload = broker.max_payload
-        self.handler_errors = 0
         self._broker, self._on_event = broker, on_event
         self._queue = SendQueue(max_control, max_bytes)
         self._state = "new"
@@ -228,4 +230,4 @@ class MemoryBus:
         try:
             self._on_event(event)
         except Exception:  # as on the wire: a handler cannot break the connection
-            self.handler_errors += 1
+            log.exception("handler failed on %s", type(event).__name__)
