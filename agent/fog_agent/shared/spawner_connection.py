@@ -1,4 +1,4 @@
-"""The daemon's side of a spawner: a worker that another process forks, with the interface of a child process.
+"""The connection between a daemon and a spawner, and the daemon's end of it: a forked worker with the interface of a child process.
 
 Each worker has one connection. The daemon sends a request with two file descriptors (the worker's socket, its log); the spawner
 answers with the pid and, later, with the exit code. Closing the connection kills the worker.

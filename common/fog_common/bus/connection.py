@@ -1,4 +1,4 @@
-"""One MQTT connection. Only this module and `client` know paho.
+"""One MQTT connection. Only this module and `paho_client` know paho.
 
 Reading: a complete message is handed to the line, and nothing more is read before that returns. While a handler blocks, the broker holds or drops
 later messages, and this side keeps one read.

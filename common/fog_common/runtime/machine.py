@@ -17,7 +17,7 @@ and simulated. Contract of the host (fog_common.runtime.host.host):
   until the *root* task's Save(label) or a later one is announced; of a type that fades (`Fading`), only the newest stay there;
 - `Send(defer_s=seconds)` says whose word counts, and leaves it to other tasks to carry the bytes; the sender pushes them itself after that time;
 - `Rewind(label)` takes the task back to an older Save: see the command. No other task follows by itself;
-- refs live while they are reachable from the state, the Saves that stay (checkpoint_index.kept), kept and unacknowledged sends, waiting Runs.
+- refs live while they are reachable from the state, the Saves that stay (checkpoints.index.kept), kept and unacknowledged sends, waiting Runs.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ silence the sender probes; no letter is given up by time, only by cancel() and f
 once per receiver instance, and at least once if its sender keeps it.
 
 A blob that is sent again, even in a new letter, goes on where it stopped: the sender asks first, and the receiver has kept what came
-(`leftovers`). Chunks and windows follow the rate of the slower link (`sizing`). All times are seconds of one monotonic clock.
+(`resumable_blobs`). Chunks and windows follow the rate of the slower link (`frame_sizes`). All times are seconds of one monotonic clock.
 """
 
 from __future__ import annotations

@@ -100,7 +100,7 @@ class Parcel:
 
 
 class Passing(Protocol):
-    """The pass of a cast that serves a flow (`casting.Pass`)."""
+    """The pass of a cast that serves a flow (`broadcast.Pass`)."""
 
     next: int
     """Index of the next chunk that goes to all."""
@@ -120,7 +120,7 @@ class Passing(Protocol):
 
 
 class CastLetter(Protocol):
-    """The cast to which a letter to one peer belongs (`casting.Casting`)."""
+    """The cast to which a letter to one peer belongs (`broadcast.Casting`)."""
 
     id: LetterId
     offer: bool

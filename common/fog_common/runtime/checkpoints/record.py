@@ -78,7 +78,7 @@ class Record(Struct, frozen=True, omit_defaults=True):
     rounds: bytes = b""
     spooled: BlobList = ()
     covered: Label | None = None
-    """Of a lockstep method: the root's newest safe Save that was known. The task's Saves since then stay beside this one (checkpoint_index.kept)."""
+    """Of a lockstep method: the root's newest safe Save that was known. The task's Saves since then stay beside this one (checkpoints.index.kept)."""
     lean: bytes | None = None
     """The machine for the copy, if that is another (Machine.copied); empty in the copy itself."""
     local: BlobList = ()

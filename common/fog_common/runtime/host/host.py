@@ -6,14 +6,14 @@ A shell (the live worker, the simulator) calls the handlers with `now` (its own 
 - `PublishFrame(topic, payload, plane)` (from the endpoint): publish the frame on the bus;
 - `Compute(...)`: run an op after all earlier ones, store outputs named in `into` with `refs.store` at once, then `on_ran` or `on_failed`;
 - `Withdraw(serial)`: do not run that op if it has not begun, then `on_withdrawn`;
-- `Persist(record)`: write the record and its blobs durably, keep the labels of `checkpoint_index.kept`, then `on_persisted`, or `on_unfit`;
+- `Persist(record)`: write the record and its blobs durably, keep the labels of `checkpoints.index.kept`, then `on_persisted`, or `on_unfit`;
 - `Listen(casts)`: subscribe to the casts to these roles by these nodes, and no others;
 - `Respond(ticket, message)`: the end of an `on_request`;
 - `Raised(where, error)`: log the error of this program;
 - `Changed(urgent)`: the worker's report changed (see `task_states`).
 
-Parts, each of which knows only earlier ones: `host_state` (shared state), `outbound` (sends), `barrier` (commands, Saves, replicas),
-`placing` (tables; the order of its steps), `inbound` (letters). The host has the handlers and the loop. A handler takes over its
+Parts, each of which knows only earlier ones: `state` (what they share), `outbound` (sends), `barrier` (commands, Saves, replicas),
+`placement_changes` (tables; the order of its steps), `inbound` (letters). The host has the handlers and the loop. A handler takes over its
 event, then repeats until none is left: letters of the endpoint, acknowledgements, refusals, then one event of one task with all
 its commands; last, unreachable values are swept.
 """

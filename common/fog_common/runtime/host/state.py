@@ -358,13 +358,13 @@ class HostState:
         self.count(f"rejected_{reason}_total")
         self.endpoint.refuse(letter, said or reason, comes_again=reason in AGAIN)
 
-    # -- for debugging ---------------------------------------------------------------------
-
     def awaits_replica(self, name: str) -> bool:
         """Whether the task's messages wait for the replica of its checkpoint. The coordinator replaces a holder that does not take it."""
         if not self.program.replicate_first or not (holder := self.table.buddy(name)):
             return False
         return self.copies.unconfirmed(name) or holder in self.copies.refusers(name)
+
+    # -- for debugging ---------------------------------------------------------------------
 
     def validate(self) -> list[str]:
         """Invariants of the shared state that do not hold, one line each."""

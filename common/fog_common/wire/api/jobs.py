@@ -1,6 +1,6 @@
 """Replies about jobs. Times are seconds of the coordinator's clock; `now` stands beside them, so that `now - since` is a duration.
 
-Absent values are null. The JSON of `fogctl --json` has these fields, with the numbers of a round beside the others (see wire.api.shown).
+Absent values are null. The JSON of `fogctl --json` has these fields, with the numbers of a round beside the others (see `json_form`).
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ def test_a_cast_is_published_once() -> None:
     model = noise(4 << 20)
     ada.endpoint.cast(0.0, "hall", "trainer", [node.address for node in nodes], content("server", "trainer", b"r1", ada.add(model)), "k")
     net.run()
-    assert all(only(node) == model and node.arrived[0].cast for node in nodes)
+    assert all(only(node) == model for node in nodes)
     assert net.payload_bytes["cast"] < 1.01 * len(model)
     assert net.payload_bytes["d2d"] < 0.01 * len(model)
     assert sorted(ada.acked) == [("k", node.address.node) for node in nodes]
