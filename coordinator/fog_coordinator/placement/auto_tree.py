@@ -22,7 +22,7 @@ from fog_coordinator.state.nodes.node_table import Registry
 from fog_learning.features.topology import keeps_first_tree
 from fog_learning.job.objectives import Cost
 from fog_learning.job.sections import JobFile, Placing, Topology
-from fog_learning.protocols.tree.tradeoff import LinkCosts
+from fog_learning.protocols.tree.mode_choice import LinkCosts
 
 HEAD: Final = "aggregator"
 """The role of a head."""

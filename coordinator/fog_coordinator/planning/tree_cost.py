@@ -26,7 +26,7 @@ from fog_learning.job.node_profile import UNSEEN, USUAL_LINK, Place
 from fog_learning.job.objectives import Cost
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.star.demands import demands
-from fog_learning.protocols.tree.tradeoff import UNKNOWN_SIZE, LinkCosts
+from fog_learning.protocols.tree.mode_choice import UNKNOWN_SIZE, LinkCosts
 
 Parents = dict[str, str]
 """Node -> the node above it; '' for the root. A node without data counts only if one with data is below it."""

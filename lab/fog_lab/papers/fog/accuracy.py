@@ -15,7 +15,7 @@ from msgspec import convert
 from fog_lab.papers.backend import read_once
 from fog_lab.papers.fog.grid import ClusterSchedule, Workload
 from fog_learning.core.torch_weights import Weights
-from fog_learning.protocols.tree.agreement import Agreement
+from fog_learning.protocols.tree.consensus_head import Agreement
 from fog_learning.protocols.tree.graphs import metropolis
 from fog_learning.protocols.tree.messages import Consensus
 from fog_learning.training.backends.torch import TorchBackend

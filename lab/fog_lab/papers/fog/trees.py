@@ -19,7 +19,7 @@ from fog_coordinator.planning.tree_search import TreeSearch
 from fog_lab.papers.base import ExperimentSettings, Outcome, held, interval, seeded_row
 from fog_learning.job.node_profile import Place
 from fog_learning.job.sections import Placing
-from fog_learning.protocols.tree.tradeoff import LinkCosts
+from fog_learning.protocols.tree.mode_choice import LinkCosts
 from fog_learning.validation.job_reader import job_from
 
 OBJECTIVES: Final = ("latency", "energy", "bytes")

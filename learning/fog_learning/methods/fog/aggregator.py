@@ -33,12 +33,12 @@ from fog_learning.methods.fog.aggregator_channel import PLAIN_AGGREGATOR, Aggreg
 from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.protocols.rounds.alarm import Alarm
 from fog_learning.protocols.rounds.local_steps import TRAINING_S
-from fog_learning.protocols.tree.calling import Cohort
 from fog_learning.protocols.tree.compressed import CompressedMemberChannel
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.member import ClusterMember
 from fog_learning.protocols.tree.messages import BOUND, Agreed, Call, Lacking, NoContribution, Said
+from fog_learning.protocols.tree.round_call import Cohort
 
 
 class Aggregator(Alarm, kw_only=True):

@@ -7,7 +7,7 @@ Every aggregate carries its slots and its sum of examples; parents merge disjoin
 federated averaging in a tree: the result equals that of the flat star, to rounding.
 
 Ops: `init`, `train`, `evaluate` as in fedavg, but the number `without` names the blocks that the update of `train` lacks, and `evaluate` takes
-them from `own`; in protocols/tree, head.py and agreement.py list those of the head, mixing.py those of the members.
+them from `own`; in protocols/tree, head.py and consensus_head.py list those of the head, consensus_member.py those of the members.
 
 Schedules: `clusters` is the fraction of a parent's clusters that take part in a round; `period` the number of in-block rounds that an
 inner node runs with its children for each update that it sends up, for all layers or for each. `deep` names blocks that are averaged
@@ -80,16 +80,16 @@ from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.secure.channel import SecureClientChannel, SecureServerChannel
 from fog_learning.protocols.secure.descriptor import secure_variant
-from fog_learning.protocols.tree.agreement import Agreement
-from fog_learning.protocols.tree.calling import Calling
 from fog_learning.protocols.tree.compressed import CompressedHeadChannel, CompressedMemberChannel
+from fog_learning.protocols.tree.consensus_head import Agreement
+from fog_learning.protocols.tree.consensus_member import Mixing
 from fog_learning.protocols.tree.head import Awaited, ClusterHead
-from fog_learning.protocols.tree.intake import Intake
 from fog_learning.protocols.tree.member import ClusterMember
 from fog_learning.protocols.tree.messages import MESSAGES, Consensus
-from fog_learning.protocols.tree.mixing import Mixing
-from fog_learning.protocols.tree.places import Places
-from fog_learning.protocols.tree.tradeoff import Chooser
+from fog_learning.protocols.tree.mode_choice import Chooser
+from fog_learning.protocols.tree.round_call import Calling
+from fog_learning.protocols.tree.subtrees import Places
+from fog_learning.protocols.tree.update_intake import Intake
 from fog_learning.strategies.commands import ServerStrategy
 
 

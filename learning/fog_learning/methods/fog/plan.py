@@ -10,7 +10,7 @@ from fog_learning.core.round_settings import FIRST_STEPS, OptimizerSettings
 from fog_learning.job.sections import MAX_NODES, BlockName, Count, Fraction, NotNegative
 from fog_learning.protocols.offload.movement.descriptor import Movement, RowPlan
 from fog_learning.protocols.tree.messages import Consensus
-from fog_learning.protocols.tree.tradeoff import LinkCosts, Objective
+from fog_learning.protocols.tree.mode_choice import LinkCosts, Objective
 
 
 class Plan(OptimizerSettings, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

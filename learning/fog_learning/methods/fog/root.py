@@ -46,10 +46,10 @@ from fog_learning.protocols.rounds.hooks import RoundHooks
 from fog_learning.protocols.rounds.local_steps import TRAINING_S, StepChooser
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.train_metrics import measure_loss
-from fog_learning.protocols.tree.calling import Cohort
 from fog_learning.protocols.tree.evaluation import Evaluate
 from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.messages import Agreed, Contribution, Said
+from fog_learning.protocols.tree.round_call import Cohort
 from fog_learning.strategies.commands import ServerStrategy
 
 

@@ -16,7 +16,7 @@ from fog_learning.compression.receipts import Receipts
 from fog_learning.protocols.tree.compressed import CompressedHeadChannel, Downlink, sender_key
 from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.messages import Contribution
-from fog_learning.protocols.tree.places import Places
+from fog_learning.protocols.tree.subtrees import Places
 
 
 class Senders(Struct):

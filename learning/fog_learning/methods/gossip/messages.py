@@ -11,8 +11,8 @@ from fog_common.runtime.machine import Fading, Numbers, Ref
 from fog_common.wire.control.slots import Slots
 from fog_common.wire.types import MANY, Amount, Names, Round, Text, Whole, Word
 from fog_learning.job.sections import Count, Fraction, NotNegative
+from fog_learning.protocols.tree.consensus_member import ContactTimes, Epoch
 from fog_learning.protocols.tree.messages import Consensus
-from fog_learning.protocols.tree.mixing import ContactTimes, Epoch
 
 SKETCHES: Final = 32
 """Newest reports that a peer's spool keeps with their sketches."""

@@ -3,7 +3,7 @@
 Every peer trains on its own data, then averages with its neighbours for a few turns; each peer has a model of its own.
 Neighbours are chosen inside a site; neighbouring sites are linked by one pair of peers each (`protocols.tree.graphs.over_sites`).
 The observer does not take part: it keeps the history, and asks one peer for its model now and then to evaluate it. The result is the mean of the
-peers' last models, weighted by their examples (`collection`), and the last round's evaluation is that of the result.
+peers' last models, weighted by their examples (`final_model.py`), and the last round's evaluation is that of the result.
 
 A **crew** is the set of live peers (with their incarnations) and of dead links. If a neighbour is silent for `stall_s`, a peer asks for it
 through all peers; if the neighbour sent its share long ago, the link between the two is dead and is left out. Whenever the crew changes, all
@@ -27,12 +27,13 @@ to w_i', z_i = (w_i - w_i') / (K lr). The tracked quantity is n_i z_i: with a_i 
 c_i += sum_j W_ij a_j z_j / a_i - z_i. The sum of the n_i c_i stays 0, so that the peers rest only where sum_i n_i grad f_i = 0; when the crew
 changes, or a peer skips a round, all begin again with c_i = 0.
 
-compression: the peers exchange coded changes of public copies of their models (CHOCO-Gossip, `protocols.tree.public`). The copies begin again in
+compression: the peers exchange coded changes of public copies of their models (CHOCO-Gossip, `protocols.tree.share_channel`). The copies begin again in
 every meeting: at the first weights if all peers name the same digest, otherwise with one uncompressed turn.
 
 Ops: `init`, `train`, `evaluate`, `evaluate_local`, `accumulate`, `mean` as in fedavg;
 `init` with the number `slot` gives `examples`, too; `pair` (with n = 1 and gain = a_i), `mix`, `settle`,
-`sketch` as in mixing.py; `spread` as in agreement.py. tracking: `train` takes `correction` (c_i; absent: 0) and the number `tracking`, its `weights`
+`sketch` as in consensus_member.py; `spread` as in consensus_head.py.
+tracking: `train` takes `correction` (c_i; absent: 0) and the number `tracking`, its `weights`
 hold z_i, too; `track` takes settled, trained and correction, and the number gain, and gives weights (without z) and correction.
 """
 
@@ -53,7 +54,7 @@ from fog_learning.features.train_options import idle_in_one_step
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.ineffective_keys import Idle, refuse_idle
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.gossip.collection import WINDOW
+from fog_learning.methods.gossip.final_model import WINDOW
 from fog_learning.methods.gossip.messages import AskModel, Halted, Here, InRange, Model, Plan, Report, Silent, Told
 from fog_learning.methods.gossip.observer import Observer
 from fog_learning.methods.gossip.peer import GossipPeer
@@ -62,9 +63,9 @@ from fog_learning.protocols.evaluator import descriptor as evaluator
 from fog_learning.protocols.evaluator.descriptor import Evaluator
 from fog_learning.protocols.evaluator.remote import EVALUATOR, RemoteEvaluation
 from fog_learning.protocols.rounds.learner_state import LearnerState
+from fog_learning.protocols.tree.consensus_member import Mixing, Share
 from fog_learning.protocols.tree.messages import Consensus
-from fog_learning.protocols.tree.mixing import Mixing, Share
-from fog_learning.protocols.tree.public import PublicCopies, usual_step
+from fog_learning.protocols.tree.share_channel import PublicCopies, usual_step
 
 
 def _scheme(job: JobFile) -> Scheme | None:

@@ -35,7 +35,7 @@ from fog_common.wire.types import FEW
 from fog_learning.core.evaluation_sums import federated_numbers, rated_numbers
 from fog_learning.core.round_log import Ledger
 from fog_learning.core.source_contributions import without_parts
-from fog_learning.methods.gossip.collection import TAG, Collection
+from fog_learning.methods.gossip.final_model import TAG, Collection
 from fog_learning.methods.gossip.messages import AskModel, Halted, Plan, Report, Told
 from fog_learning.protocols.evaluator.federated import PeerEvaluations
 from fog_learning.protocols.evaluator.remote import ModelRated, RemoteEvaluation, evaluated_remotely

@@ -39,8 +39,8 @@ from fog_learning.protocols.rounds.alarm import Alarm
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.strikes import MOST_EXAMPLES
 from fog_learning.protocols.rounds.train_metrics import measure_loss, train_metrics
+from fog_learning.protocols.tree.consensus_member import Epoch, Mixing, Share
 from fog_learning.protocols.tree.graphs import Graph, in_contact, make_graph, metropolis, over_sites, without
-from fog_learning.protocols.tree.mixing import Epoch, Mixing, Share
 
 TRANSFER_SLACK: Final = 20.0
 """A model may take so many times as long as its link's rate allows, because a slow link is often down as well, and slower up than down."""

@@ -18,7 +18,7 @@ from fog_learning.protocols.rounds.train_metrics import measure_loss
 from fog_learning.protocols.secure.channel import Abandoned, Broken, Opened
 from fog_learning.protocols.tree.member import ClusterMember
 from fog_learning.protocols.tree.messages import Call, Child, Contribution, Input
-from fog_learning.protocols.tree.places import Places
+from fog_learning.protocols.tree.subtrees import Places
 from fog_learning.strategies.commands import merge, take
 
 Received: TypeAlias = Call | list[Command] | None

@@ -21,7 +21,7 @@ from fog_learning.job.compression_scheme import Scheme
 from fog_learning.protocols.tree.channel import HeadChannel, MemberChannel, Received
 from fog_learning.protocols.tree.member import ClusterMember
 from fog_learning.protocols.tree.messages import Call, Child, Contribution, Lagging, LeanCall, ModelWay, NoContribution
-from fog_learning.protocols.tree.places import Places
+from fog_learning.protocols.tree.subtrees import Places
 
 
 class Downlink(NamedTuple):

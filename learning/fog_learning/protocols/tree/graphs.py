@@ -3,7 +3,7 @@
 n nodes hold x_i(0). In each turn x_i <- x_i + sum_j W_ij (x_j - x_i) over the neighbours j, with W symmetric and its rows
 summing to 1: the sum of all x_i stays the same, and all x_i approach the mean. A weighted mean needs the pair
 (y_i, m_i) = (n_i w_i, n_i), both mixed alike; node i's estimate is y_i / m_i. This module is plain arithmetic on indices;
-fog_learning.protocols.tree.mixing exchanges the values.
+fog_learning.protocols.tree.consensus_member exchanges the values.
 """
 
 from __future__ import annotations

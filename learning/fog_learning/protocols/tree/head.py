@@ -1,6 +1,6 @@
 """The head of a cluster calls its members to a round and ends the round with one set of weights, averaged vertically or by d2d.
 
-`calling.py` keeps the round's Call, `intake.py` takes the updates, and `agreement.py` leads the averaging among the members.
+`round_call.py` keeps the round's Call, `update_intake.py` takes the updates, and `consensus_head.py` leads the averaging among the members.
 Ops: those of strategies.commands, and `join` (like, slice0, slice1 …; without), which puts the slices of a d2d result together and checks it.
 """
 
@@ -21,11 +21,9 @@ from fog_learning.protocols.rounds.closing import Closing
 from fog_learning.protocols.rounds.slow_members import Resting
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.secure.channel import TOO_FEW, Abandoned, Broken, Opened, SecureServerChannel
-from fog_learning.protocols.tree.agreement import Agreement
-from fog_learning.protocols.tree.calling import Calling, Cohort, headed
 from fog_learning.protocols.tree.channel import PLAIN_HEAD, HeadChannel
+from fog_learning.protocols.tree.consensus_head import Agreement
 from fog_learning.protocols.tree.evaluation import Evaluate, EvaluationSums
-from fog_learning.protocols.tree.intake import Intake
 from fog_learning.protocols.tree.messages import (
     Agreed,
     Child,
@@ -40,9 +38,11 @@ from fog_learning.protocols.tree.messages import (
     Stuck,
     Unserved,
 )
-from fog_learning.protocols.tree.places import Places
+from fog_learning.protocols.tree.mode_choice import Chooser
+from fog_learning.protocols.tree.round_call import Calling, Cohort, headed
 from fog_learning.protocols.tree.secure import SecureHeadChannel
-from fog_learning.protocols.tree.tradeoff import Chooser
+from fog_learning.protocols.tree.subtrees import Places
+from fog_learning.protocols.tree.update_intake import Intake
 
 
 class Awaited(Struct):

@@ -15,6 +15,7 @@ from fog_learning.protocols.offload.movement.messages import Portions
 from fog_learning.protocols.rounds.sampling import Showings
 from fog_learning.protocols.rounds.slow_members import queue_length
 from fog_learning.protocols.secure.channel import SecureClientChannel
+from fog_learning.protocols.tree.consensus_member import Epoch, Mixing, Share, sketch_seed
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.messages import (
     Call,
@@ -32,7 +33,6 @@ from fog_learning.protocols.tree.messages import (
     Stuck,
     Unserved,
 )
-from fog_learning.protocols.tree.mixing import Epoch, Mixing, Share, sketch_seed
 
 Heard = Passed | PassOn | Neighbours | More | Pull | Share
 BROUGHT: Final = 4

@@ -1,7 +1,7 @@
 """Messages between the head and the members of a cluster that averages, and the section `consensus` of a job file.
 
 vertical: every member sends its update up, the head adds them. d2d: the members report that they are ready, average among
-themselves (fog_learning.protocols.tree.mixing), and the head pulls the result from one of them, or a disjoint slice from each.
+themselves (fog_learning.protocols.tree.consensus_member), and the head pulls the result from one of them, or a disjoint slice from each.
 Either way the head knows the slots in the result and counts each once. The head is fog_learning.protocols.tree.head, the other
 side fog_learning.protocols.tree.member; `server` and `aggregator` of fog are heads, `trainer` and `aggregator` members.
 """
@@ -26,9 +26,9 @@ from fog_learning.protocols.offload.movement.messages import Lost, Portions
 from fog_learning.protocols.rounds.local_steps import Steps, pace_numbers
 from fog_learning.protocols.rounds.sampling import Gains, Showings
 from fog_learning.protocols.rounds.train_metrics import mean_metrics
+from fog_learning.protocols.tree.consensus_member import ContactTimes, Epoch, Share
 from fog_learning.protocols.tree.evaluation import Evaluate, EvaluationSums
 from fog_learning.protocols.tree.graphs import Kind
-from fog_learning.protocols.tree.mixing import ContactTimes, Epoch, Share
 
 # -- the section `consensus` ---------------------------------------------------------------
 

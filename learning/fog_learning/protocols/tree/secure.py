@@ -16,10 +16,10 @@ from fog_learning.job.privacy import SMALLEST_GROUP
 from fog_learning.protocols.secure.channel import CUT, TOO_FEW, Abandoned, Broken, Opened, SecureClientChannel, SecureServerChannel
 from fog_learning.protocols.secure.messages import KeyRequest, Metrics, OwnUpdate
 from fog_learning.protocols.tree.channel import HeadChannel, MemberChannel, Received
+from fog_learning.protocols.tree.consensus_member import Share
 from fog_learning.protocols.tree.member import ClusterMember
 from fog_learning.protocols.tree.messages import Call, Child, Contribution, Input, More, Neighbours, NoContribution, Pull, Ready
-from fog_learning.protocols.tree.mixing import Share
-from fog_learning.protocols.tree.places import Places
+from fog_learning.protocols.tree.subtrees import Places
 
 
 class SecureHeadChannel(HeadChannel):

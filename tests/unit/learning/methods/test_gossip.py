@@ -16,8 +16,8 @@ from fog_learning.job.sections import Evaluation, JobFile, Stragglers, Train
 from fog_learning.methods.gossip.messages import AskModel, Here, Report, Told
 from fog_learning.methods.gossip.observer import NEWER, Observer
 from fog_learning.methods.gossip.peer import GossipPeer
+from fog_learning.protocols.tree.consensus_member import Share
 from fog_learning.protocols.tree.graphs import components, edges_of, ring, without
-from fog_learning.protocols.tree.mixing import Share
 from fog_learning.validation.job_reader import resolve_method
 from fog_sim.standins.shares_ops import OPS, SLOTS, examples, flat, shares
 from support.few import few

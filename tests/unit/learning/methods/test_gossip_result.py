@@ -32,7 +32,7 @@ from fog_common.wire.control.slots import Slots
 from fog_lab.campaigns.last_models import flat, scores
 from fog_lab.campaigns.vectors import VectorBook
 from fog_learning.core.arrays import Arrays
-from fog_learning.methods.gossip.collection import WINDOW
+from fog_learning.methods.gossip.final_model import WINDOW
 from fog_learning.methods.gossip.messages import AskModel, Here, Report, Told
 from fog_learning.methods.gossip.observer import Observer
 from fog_learning.protocols.evaluator.remote import ModelRated

@@ -31,7 +31,7 @@ from fog_learning.methods.fog.trainer import Leaf
 from fog_learning.protocols.buffered import descriptor as buffered
 from fog_learning.protocols.buffered.evaluation import TrainerEvaluations
 from fog_learning.protocols.buffered.messages import SERVER
-from fog_learning.protocols.tree.places import Places
+from fog_learning.protocols.tree.subtrees import Places
 
 MODE: Final = "with `rounds: {mode: async}`"
 MACHINES: Final[dict[str, type[Machine]]] = {SERVER: AsyncRoot, "aggregator": AsyncAggregator, "trainer": AsyncLeaf}

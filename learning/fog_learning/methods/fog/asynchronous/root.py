@@ -15,7 +15,7 @@ from fog_learning.methods.fog.asynchronous.messages import ClusterEmpty, Cluster
 from fog_learning.protocols.buffered.messages import EvaluationAnswer, TurnUpdate
 from fog_learning.protocols.buffered.server import BufferServer, SlotUpdate
 from fog_learning.protocols.tree.messages import BOUND
-from fog_learning.protocols.tree.places import Places
+from fog_learning.protocols.tree.subtrees import Places
 
 
 class Contents(Struct, frozen=True, array_like=True):

@@ -1,4 +1,4 @@
-"""Mixing by public copies; fog_learning.protocols.tree.public has the rule and the table of these ops.
+"""Mixing by public copies; fog_learning.protocols.tree.share_channel has the rule and the table of these ops.
 
 Buffers are not coded. Those that a node's training has changed travel whole, and take a whole step on each link whose two ends have sent them.
 """

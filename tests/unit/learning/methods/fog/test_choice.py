@@ -20,7 +20,7 @@ from fog_common.runtime.machine import (
 from fog_learning.job.sections import JobFile, Stragglers
 from fog_learning.protocols.tree.graphs import full, ring
 from fog_learning.protocols.tree.messages import Call
-from fog_learning.protocols.tree.tradeoff import LinkCosts, choose, known_links
+from fog_learning.protocols.tree.mode_choice import LinkCosts, choose, known_links
 from fog_learning.validation.job_reader import resolve_method
 from fog_sim.standins.shares_ops import OPS, flat
 from support.fog_runs import job, linked, run, weights_of

@@ -16,9 +16,9 @@ from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.participation import EXPLORE_EVERY, Participation
 from fog_learning.protocols.rounds.sampling import ClientSampler, Showing, chances, draw, gains
 from fog_learning.protocols.rounds.strikes import Strikes
-from fog_learning.protocols.tree.intake import Intake
 from fog_learning.protocols.tree.messages import Ready
-from fog_learning.protocols.tree.places import Places
+from fog_learning.protocols.tree.subtrees import Places
+from fog_learning.protocols.tree.update_intake import Intake
 from fog_sim.standins.shares_ops import OPS, examples, gain
 from support import fedavg_steps, fog_runs
 from support.few import few

@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fog_common.runtime.machine import Handle, Ran, Run, Send
+from fog_learning.protocols.tree.consensus_member import Epoch, Mixing, Share
 from fog_learning.protocols.tree.graphs import (
     Graph,
     components,
@@ -28,7 +29,6 @@ from fog_learning.protocols.tree.graphs import (
     turns_needed,
     without,
 )
-from fog_learning.protocols.tree.mixing import Epoch, Mixing, Share
 from support.few import draws
 from support.mixing import error_bound, transfer
 

@@ -9,13 +9,13 @@ from fog_learning.job.sections import Stragglers
 from fog_learning.methods.fog.plan import Plan
 from fog_learning.protocols.rounds.closing import Closing
 from fog_learning.protocols.rounds.strikes import Strikes
-from fog_learning.protocols.tree.agreement import Agreement
-from fog_learning.protocols.tree.calling import Calling
+from fog_learning.protocols.tree.consensus_head import Agreement
 from fog_learning.protocols.tree.head import Awaited, ClusterHead
-from fog_learning.protocols.tree.intake import Intake
 from fog_learning.protocols.tree.messages import Consensus, Contribution
-from fog_learning.protocols.tree.places import Places
-from fog_learning.protocols.tree.tradeoff import Chooser
+from fog_learning.protocols.tree.mode_choice import Chooser
+from fog_learning.protocols.tree.round_call import Calling
+from fog_learning.protocols.tree.subtrees import Places
+from fog_learning.protocols.tree.update_intake import Intake
 
 
 def head_of(*members: Peer) -> ClusterHead:

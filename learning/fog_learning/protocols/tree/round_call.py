@@ -16,7 +16,7 @@ from fog_learning.protocols.offload.movement.messages import Lost
 from fog_learning.protocols.tree.channel import HeadChannel
 from fog_learning.protocols.tree.evaluation import Evaluate
 from fog_learning.protocols.tree.messages import Call, Child, Line, PassOn
-from fog_learning.protocols.tree.places import Places
+from fog_learning.protocols.tree.subtrees import Places
 
 
 class Cohort(Struct, frozen=True):

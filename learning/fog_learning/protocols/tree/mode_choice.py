@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from fog_common.energy.hardware import LTE, WIFI
 from fog_common.wire.facts import NodeLink
 from fog_learning.job.sections import NotNegative, Positive
-from fog_learning.protocols.tree.agreement import Agreement
+from fog_learning.protocols.tree.consensus_head import Agreement
 from fog_learning.protocols.tree.graphs import Graph
 from fog_learning.protocols.tree.messages import Child
 

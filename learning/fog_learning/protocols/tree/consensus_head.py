@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Handle, Numbers, OpNumbers, Ref, Run, Send, Tag, Waiting
 from fog_learning.job.aggregation import Aggregation
+from fog_learning.protocols.tree.consensus_member import Epoch, sketch_seed
 from fog_learning.protocols.tree.graphs import (
     Graph,
     components,
@@ -36,7 +37,6 @@ from fog_learning.protocols.tree.graphs import (
     without,
 )
 from fog_learning.protocols.tree.messages import Consensus, Line, More, Neighbours, Pull, Settled
-from fog_learning.protocols.tree.mixing import Epoch, sketch_seed
 from fog_learning.strategies.commands import merge, take
 
 TOLERANCE: Final = 0.4

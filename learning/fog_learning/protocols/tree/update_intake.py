@@ -18,7 +18,7 @@ from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.tree.channel import HeadChannel
 from fog_learning.protocols.tree.compressed import CompressedHeadChannel
 from fog_learning.protocols.tree.messages import Child, Contribution, Input, Ready
-from fog_learning.protocols.tree.places import Places
+from fog_learning.protocols.tree.subtrees import Places
 from fog_learning.strategies.commands import few
 
 FOREIGN: Final = "it includes slots of other clusters"

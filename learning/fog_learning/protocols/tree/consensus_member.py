@@ -25,7 +25,7 @@ from msgspec import Meta, Struct, field
 
 from fog_common.runtime.machine import Command, Handle, Ran, Ref, Run, Send
 from fog_common.wire.types import MANY, Amount, AnyFloat, Round, Wholes, Word
-from fog_learning.protocols.tree.public import PLAIN_SHARES, PublicCopies, ShareChannel
+from fog_learning.protocols.tree.share_channel import PLAIN_SHARES, PublicCopies, ShareChannel
 
 MOST_MASS: Final = 2.0**53
 """Of any member."""
