@@ -23,7 +23,6 @@ from fog_learning.protocols.rounds import first_weights
 from fog_learning.protocols.secure.descriptor import secure_variant
 from fog_learning.protocols.star import descriptor as star
 from fog_learning.protocols.star.demands import demands
-from fog_learning.protocols.star.secure import SecureServer, SecureTrainer, secured
 from fog_learning.protocols.star.traffic import traffic
 from fog_learning.protocols.star.trainer import Trainer
 
@@ -34,7 +33,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     machine = star.build(job, plan, peer)
     if isinstance(machine, Trainer):
         machine.sharer = sharing.sharer(job, peer.slot)
-    return secured(machine, section) if (section := job.privacy.secure) else machine
+    return machine
 
 
 def check(job: JobFile, plan: Struct) -> None:
@@ -70,7 +69,7 @@ SYNCHRONOUS = Method(
     strategies=True,
     summed="train",
 )
-SECURE = secure_variant(SYNCHRONOUS, server=SecureServer, trainer=SecureTrainer)
+SECURE = secure_variant(SYNCHRONOUS)
 PLAIN = with_asynchronous(SYNCHRONOUS)
 METHOD = replace(PLAIN, variant=lambda job: SECURE if job.privacy.secure else PLAIN.variant(job))
 

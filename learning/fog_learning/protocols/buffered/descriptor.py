@@ -31,7 +31,6 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
-from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
 from fog_learning.core.method import Method, Role, ledger_of
 from fog_learning.core.op import Op
 from fog_learning.core.op_table import rows
@@ -39,6 +38,7 @@ from fog_learning.core.round_settings import OptimizerSettings, StarSettings
 from fog_learning.job.ineffective_keys import refuse_idle
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.buffered import costs
+from fog_learning.protocols.buffered.channel import CompressedServerEnd, CompressedTrainerEnd
 from fog_learning.protocols.buffered.evaluation import ServerEvaluations, TrainerEvaluations
 from fog_learning.protocols.buffered.messages import (
     SERVER,
@@ -114,7 +114,7 @@ def build(synchronous: Method, job: JobFile, plan: Struct, peer: Peer) -> Machin
         peer.slot,
         plan.nominal_steps,
         plan.prox_mu,
-        CompressedClientChannel.of(job, peer.slot),
+        compressed=CompressedTrainerEnd.of(job, peer.slot),
         state=LearnerState(UNDONE) if star.keeps else LearnerState.of(job),
         evaluations=TrainerEvaluations.of(job, peer.slot, ops),
         ops=ops,
@@ -131,7 +131,7 @@ def server(job: JobFile, plan: Struct, peer: Peer) -> BufferServer:
         Strikes(job.averaging.strikes),
         job.stragglers.deadline_s,
         RemoteEvaluation.of(job, peer),
-        CompressedServerChannel.of(job),
+        compressed=CompressedServerEnd.of(job),
         learner=bool(job.learner or job.privacy.dp) or UNSET,
         first_weights=first_weights.FirstWeightsRequest.of(job),
         sampler=TurnSampler.of(job),

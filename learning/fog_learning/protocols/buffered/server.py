@@ -17,7 +17,6 @@ from fog_common.runtime.machine import (
     Finish,
     Joined,
     Left,
-    Machine,
     Measure,
     Numbers,
     OpNumbers,
@@ -35,21 +34,19 @@ from fog_common.runtime.machine import (
 )
 from fog_common.wire.control.slots import Slots
 from fog_common.wire.text import printable
-from fog_learning.compression.channel import PLAIN_SERVER, SERVER_OPS, CompressedServerChannel, ServerChannel
-from fog_learning.compression.messages import Delivery
+from fog_learning.compression.channel import SERVER_OPS
 from fog_learning.core.evaluation_sums import rated_numbers
 from fog_learning.core.round_log import Ledger
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.sections import Asynchrony
+from fog_learning.protocols.buffered.channel import ServerWithChannel
 from fog_learning.protocols.buffered.evaluation import ServerEvaluations
 from fog_learning.protocols.buffered.messages import (
     MOST_BASES,
     Base,
-    CodedTurnCall,
     EvaluationAnswer,
     EvaluationCall,
     TurnBehind,
-    TurnCall,
     TurnTrouble,
     TurnUpdate,
 )
@@ -144,11 +141,11 @@ class SlotUpdate(Struct, frozen=True, array_like=True):
         return version - self.update.base.version
 
 
-def advance(rules: Aggregation, server_lr: float, version: int, weights: Ref, arrivals: Sequence[SlotUpdate], coded: str = "") -> Run:
-    """The op that makes the next version, with the tag ("advanced", that version). The order of the arrivals has no effect. coded: their scheme."""
+def advance(rules: Aggregation, server_lr: float, version: int, weights: Ref, arrivals: Sequence[SlotUpdate], scheme: str | None = None) -> Run:
+    """The op that makes the next version, with the tag ("advanced", that version). The order of the arrivals has no effect. scheme: their codec."""
     refs: dict[str, Ref] = {"weights": weights}
     numbers: OpNumbers = {"rule": rules.rule, "byzantine": rules.byzantine or 0, "clip": rules.clip or 0.0, "updates": len(arrivals)}
-    numbers |= {"allowed": coded} if coded else {}
+    numbers |= {"allowed": scheme} if scheme else {}
     for index, arrival in enumerate(sorted(arrivals, key=lambda arrival: arrival.slot)):
         refs[f"add{index}"] = arrival.update.change
         numbers[f"n{index}"] = arrival.update.examples
@@ -193,14 +190,18 @@ _OPS: Final = {
 }
 
 
-class BufferServer(Machine):
+class BufferServer(ServerWithChannel):
+    """Runs asynchronous rounds: it checks each update as it comes, and makes the next model whenever its buffer has enough of them.
+
+    A trainer is called again when its update has counted or was refused. How models and updates travel is left to the `channel`.
+    """
+
     settings: Asynchrony
     ledger: Ledger
     rules: Aggregation
     conduct: Strikes
     deadline_s: float | None = None
     remote: RemoteEvaluation | None = None
-    compressed: CompressedServerChannel | None = field(default=None, name="coding")
     turns: Turns = field(default_factory=Turns)
     weights: Ref | None = None
     base: Base = Base(0, "")
@@ -226,19 +227,13 @@ class BufferServer(Machine):
     layers: str | UnsetType = UNSET
     """The blocks that are averaged, as the ops take them; UNSET: all."""
 
-    @property
-    def channel(self) -> ServerChannel:
-        return self.compressed or PLAIN_SERVER
-
     @asks_first_weights
     @evaluated_remotely
     def step(self, event: Event, now: float) -> list[Command]:
         if self.ledger.over:
             return []
         commands = [*self._react(event, now), *self._drop_stale(now), *self._sample(now), *self._advance_if_ready(now), *self._pool(now)]
-        if self.compressed:  # an op behind the checkpoint would bring the weights into its replica
-            commands.sort(key=lambda command: not isinstance(command, Run))
-        return commands
+        return self.channel.in_order(commands)
 
     def _react(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -266,10 +261,8 @@ class BufferServer(Machine):
                 return self._hear(SlotUpdate(self.turns.slots[sender], update), now)
             case Delivered(sender, TurnTrouble(turn, why)) if self.turns.excuse(self.turns.slots[sender], turn, printable(why, 300)):
                 return [Measure("updates", 1, "troubled")]
-            case Delivered(sender, TurnBehind()) if self.compressed:
-                slot, holds = self.turns.slots[sender], self.compressed.holds
-                held, holds[slot] = holds.get(slot, self.compressed.common), 0
-                return self._invite([slot]) if held else []
+            case Delivered(sender, TurnBehind()) if self.channel.behind(self.turns.slots[sender]):
+                return self._invite([self.turns.slots[sender]])
             case Ran(("init",), refs, numbers):
                 self.weights = self.channel.begin(refs, numbers)
                 return [Save(0), *self._open(self.turns.live, now)]
@@ -319,14 +312,11 @@ class BufferServer(Machine):
         return [*self.ledger.skip_ratings(), *finish]
 
     def copied(self) -> Self | None:
-        """With compression: without the models, which the channel rebuilds (ADR 40). The job's last weights stay."""
-        if not self.compressed or not self._is_open:
+        """The replica has no models if the channel can rebuild them (ADR 40). The job's last weights stay."""
+        if not self._is_open or (replica := super().copied()) is None:
             return None
-        evaluations, strategy = (
-            self.evaluations and ServerEvaluations(adaptation=self.evaluations.adaptation),
-            self.strategy and self.strategy.for_small_replica(),
-        )
-        return replace(self, weights=None, compressed=self.compressed.copied(), evaluations=evaluations, strategy=strategy)
+        evaluations = self.evaluations and ServerEvaluations(adaptation=self.evaluations.adaptation)
+        return replace(replica, weights=None, evaluations=evaluations, strategy=self.strategy and self.strategy.for_small_replica())
 
     def _rebuild(self) -> list[Command]:
         """The op that makes the weights which a replica lacks; [] for any other checkpoint."""
@@ -334,8 +324,8 @@ class BufferServer(Machine):
         return ops
 
     def _restore(self, label: int) -> list[Command]:
-        """With compression: the ops that stood before the checkpoint."""
-        if not self.compressed:
+        """The ops that stood before the checkpoint, which the runtime does not repeat."""
+        if not self.channel.rebuilds:
             return []
         self.taken, rebuilding = 0, self._rebuild()
         if self.evaluations and rebuilding:  # a replica lacks the models of the open evaluations
@@ -420,14 +410,8 @@ class BufferServer(Machine):
     def _call(self, slots: Iterable[int]) -> list[Command]:
         if self.weights is None or not self._can_call:
             return []
-        return [Send(self.turns.of[slot].task, self._invitation(slot, self.weights), latest=True) for slot in sorted(slots)]
-
-    def _invitation(self, slot: int, weights: Ref) -> TurnCall | CodedTurnCall:
-        turn = self.turns.invite(slot, self.base)
-        if not self.compressed:
-            return TurnCall(turn.number, turn.bases, weights)
-        receipt = replace(self.compressed.receipts.of(slot), open_from=turn.number)
-        return CodedTurnCall(turn.number, turn.bases, self.compressed.deliver(slot), receipt)
+        turns = {slot: self.turns.invite(slot, self.base) for slot in sorted(slots)}
+        return [Send(turn.task, self.channel.call(slot, turn.number, turn.bases, self.weights), latest=True) for slot, turn in turns.items()]
 
     # -- updates ---------------------------------------------------------------------------
 
@@ -438,9 +422,7 @@ class BufferServer(Machine):
         self.turns.end(slot)
         if self.sampler:
             self.sampler.answered(slot, now)
-        self.channel.hear(slot, update.stamp)
-        if self.compressed:
-            self.compressed.holds[slot] = update.digest
+        self.channel.answered(slot, update)
         if why := self.conduct.overstated(self.turns.of[slot].task, update.examples):
             return self._refuse(slot, why)
         if update.base.version < self._oldest:
@@ -450,13 +432,7 @@ class BufferServer(Machine):
 
     def _check(self, arrival: SlotUpdate) -> Run:
         assert self.weights is not None
-        refs, tag = {"add": arrival.update.change, "like": self.weights}, ("checked", arrival.slot, arrival.update.turn)
-        return Run("expand_update", refs, tag, {"allowed": self._codec}) if self._codec else Run("vet", refs, tag)
-
-    @property
-    def _codec(self) -> str:
-        """The scheme by which updates are coded; '' without compression."""
-        return str(self.compressed.up) if self.compressed else ""
+        return self.channel.check(arrival.update, self.weights, ("checked", arrival.slot, arrival.update.turn))
 
     def _checks(self, slot: int, turn: int | str) -> bool:
         return slot in self.unchecked and self.unchecked[slot].update.turn == turn
@@ -510,7 +486,7 @@ class BufferServer(Machine):
             return self.ledger.fail(f"no trainer can continue in round {self.ledger.round}: {self._name(slot)}: {self.turns.troubled[slot]}")
         assert self.weights is not None
         self.taken = min(len(self.buffer), self.settings.buffer)
-        return [advance(self.rules, self.settings.server_lr, self.base.version, self.weights, self._taken, self._codec)]
+        return [advance(self.rules, self.settings.server_lr, self.base.version, self.weights, self._taken, self.channel.scheme)]
 
     def _is_ready(self, now: float) -> bool:
         """Whether the open round waits for no further update, and its op has not begun."""
@@ -538,9 +514,7 @@ class BufferServer(Machine):
         arrivals, before, ledger = self._taken, self.base, self.ledger
         record = self._record(arrivals, now)
         for arrival in arrivals:
-            update = self.buffer.pop(arrival.slot).update
-            if self.compressed:
-                self.compressed.receipts.count(arrival.slot, update.turn, update.stamp.mark if update.stamp else 0)
+            self.channel.count(arrival.slot, self.buffer.pop(arrival.slot).update)
         parts = [(arrival.update.turn, (arrival.slot,), arrival.update.base.branch) for arrival in arrivals]
         number = record.round
         self.weights, self.base, self.taken = weights, Base(number, branch_of(before.branch, parts)), 0
@@ -556,7 +530,7 @@ class BufferServer(Machine):
 
     @property
     def _model(self) -> Ref:
-        """The weights that are evaluated, and are the result. With compression the trainers can evaluate only the reference."""
+        """The weights that are evaluated, and are the result. Trainers can evaluate only what they have received."""
         assert self.weights is not None
         return self.channel.as_received(self.weights) if self.evaluations else self.weights
 
@@ -570,7 +544,7 @@ class BufferServer(Machine):
             return []
         if not self.evaluations:
             return [Run("evaluate", {"weights": self._model}, ("rated", number), {"round": number})]
-        model = self.compressed.main.since(self.evaluations.digest) if self.compressed else Delivery(0, whole=self._model)
+        model = self.channel.evaluation_model(self._model, self.evaluations.digest)
         return self.evaluations.begin(EvaluationCall(self.base, model), self._model, self._evaluators, now, number >= self.ledger.rounds)
 
     def _ask_again(self, slots: Iterable[int]) -> list[Command]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from msgspec import UNSET, UnsetType, field
-from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
     Cancel,
@@ -12,7 +11,6 @@ from fog_common.runtime.machine import (
     Event,
     Failed,
     Joined,
-    Machine,
     Numbers,
     OpNumbers,
     Peer,
@@ -26,8 +24,9 @@ from fog_common.runtime.machine import (
     Tag,
     Waiting,
 )
-from fog_learning.compression.channel import PLAIN_CLIENT, ClientChannel, CompressedClientChannel, Model
+from fog_learning.compression.channel import Model
 from fog_learning.compression.messages import Delivery
+from fog_learning.protocols.buffered.channel import TrainerWithChannel
 from fog_learning.protocols.buffered.evaluation import TrainerEvaluations
 from fog_learning.protocols.buffered.messages import SERVER, Base, CodedTurnCall, EvaluationCall, TurnBehind, TurnCall, TurnTrouble, TurnUpdate
 from fog_learning.protocols.rounds.first_weights import gives_first_weights
@@ -36,13 +35,12 @@ from fog_learning.protocols.rounds.train_metrics import measure_loss, train_metr
 from fog_learning.protocols.star.trainer import AVERAGING, TrainerOps
 
 
-class BufferTrainer(Machine):
-    """Without compression and a state of its own it makes no checkpoint: a call is all that it takes to make an update again."""
+class BufferTrainer(TrainerWithChannel):
+    """Makes one update for each turn. Unless it or its channel has a state it makes no checkpoint: a call is all that it takes to make an update again."""
 
     slot: int
     steps: int
     prox_mu: float = 0.0
-    compressed: CompressedClientChannel | None = field(default=None, name="coding")
     server: tuple[str, int, int] = ("", 0, 0)
     """(node, view, incarnation) of the server's instance."""
     newest: tuple[int, int] = (0, 0)
@@ -64,15 +62,11 @@ class BufferTrainer(Machine):
     """Checkpoints so far."""
     evaluations: TrainerEvaluations | UnsetType = UNSET
     wanted: Delivery | UnsetType = UNSET
-    """With compression: names the model of the turn."""
+    """The channel's name for the model of the turn."""
     made: list[TurnUpdate] | UnsetType = UNSET
-    """With compression: the updates that the residual remembers. A second one for a turn would take its values from the residual twice."""
+    """The updates that the channel remembers."""
     ops: TrainerOps | UnsetType = UNSET
     """UNSET: those of federated averaging. `layers` is one of their numbers."""
-
-    @property
-    def channel(self) -> ClientChannel:
-        return self.compressed or PLAIN_CLIENT
 
     @gives_first_weights
     def step(self, event: Event, now: float) -> list[Command]:
@@ -94,13 +88,13 @@ class BufferTrainer(Machine):
                 return self._abandon()  # no round is left for the update, and the result is to have the state that is evaluated
             case Ran((what, *_)) if event.tag == self.running:
                 self.running, self.since = (), now
-                if what == "fetched" and self.compressed and self.wanted:
-                    self.compressed.fetched(event)
+                if what == "fetched" and self.wanted:
+                    self.channel.fetched(event)
                     return [self._fetch(self.wanted)]
                 return [self._trained(event)] if what == "trained" else self._encoded(event, now)
             case Failed((what, *_), why) if event.tag == self.running:
                 self.running, self.weights, self.since = (), None, now
-                if what == "fetched" and self.compressed and self.wanted and self.compressed.failed(self.wanted):
+                if what == "fetched" and self.wanted and self.channel.failed(self.wanted):
                     return [Send(SERVER, TurnBehind(self.turn), latest=True)]
                 return [Send(SERVER, TurnTrouble(self.turn, f"training failed: {why}"), latest=True)]
         return []
@@ -123,18 +117,16 @@ class BufferTrainer(Machine):
             self.server, self.newest = instance, (0, 0)  # a new instance may have fallen back
 
     def _called(self, call: TurnCall | CodedTurnCall) -> list[Command]:
-        if self.compressed and isinstance(call, CodedTurnCall):
-            self.compressed.hear(call.model, call.receipt)
-        made = next(
-            (update for update in (*(self.made or ()), self.update) if update and update.turn == call.turn and update.base in call.bases), None
-        )
+        wanted = self.channel.receive(call)
+        updates = (*(self.made or ()), self.update)
+        made = next((update for update in updates if update and update.turn == call.turn and update.base in call.bases), None)
         if made is None and self.weights is not None and call.turn == self.turn and self.base in call.bases:
             return []
         obsolete = self._abandon()
         self.turn, self.base, self.update = call.turn, made.base if made else call.bases[-1], made
         if made is not None:
             return [*obsolete, Send(SERVER, made, latest=True)]
-        self.wanted = Delivery(call.model.digest) if isinstance(call, CodedTurnCall) else UNSET
+        self.wanted = wanted
         return [*obsolete, self._fetch(call.model)]
 
     def _abandon(self) -> list[Command]:
@@ -178,10 +170,8 @@ class BufferTrainer(Machine):
     def _encoded(self, event: Ran, now: float) -> list[Command]:
         change, examples, metrics = event.refs.get("change") or event.refs["coded"], int(self.measured["examples"]), train_metrics(self.measured)
         update = TurnUpdate(self.turn, self.base, change, examples, self.measured.get("loss", UNSET), metrics=metrics or UNSET)
-        if self.compressed:
-            sent = self.compressed.encoded(self.turn, event, now)
-            update, stamps = replace(update, digest=sent.base, stamp=sent.stamp), [each.stamp for each in self.compressed.residual.sent]
-            self.made = [each for each in (*(self.made or ()), update) if each.stamp in stamps]
+        update = self.channel.outgoing(update, event, now)
+        self.made = [each for each in (*(self.made or ()), update) if self.channel.remembers(each)] or UNSET
         self.update, self.weights = update, None
         return [*self._save(), Send(SERVER, update, latest=True), *measure_loss(self.measured)]
 
@@ -190,7 +180,7 @@ class BufferTrainer(Machine):
         was_used = bool(self.state and self.state.is_used)
         if self.state:
             self.state.commit()
-        if not (self.compressed or was_used or (self.state and self.state.is_used)):
+        if not (self.channel.has_state or was_used or (self.state and self.state.is_used)):
             return []
         self.saves = (self.saves or 0) + 1
         return [Save(self.saves)]

@@ -11,10 +11,11 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Final, Literal
 
-from msgspec import Struct, field
+from msgspec import UNSET, Struct, UnsetType, field
 
 from fog_common.runtime.machine import Command, Delivered, Event, Failed, Handle, Measure, OpNumbers, Ran, Ref, Run, RunOn, Save, Send, Waiting
 from fog_learning.job.privacy import SMALLEST_GROUP
+from fog_learning.job.sections import JobFile
 from fog_learning.protocols.rounds.closing import Closing
 from fog_learning.protocols.rounds.train_metrics import LOSS
 from fog_learning.protocols.secure.messages import (
@@ -89,6 +90,8 @@ class Member(Struct):
 
 
 class SecureServerChannel(Struct):
+    """Runs the four steps of one attempt at a time, and keeps its outcome until the protocol takes it."""
+
     bound: float
     closing: Closing
     """The job's quorum and deadline apply to each step."""
@@ -114,6 +117,10 @@ class SecureServerChannel(Struct):
     """The last round in which values were cut."""
     declined: dict[str, str] = field(default_factory=dict)
     """As in the last Opened."""
+
+    @classmethod
+    def of(cls, job: JobFile) -> SecureServerChannel | UnsetType:
+        return cls(job.privacy.secure.bound, Closing(job.stragglers)) if job.privacy.secure else UNSET
 
     @property
     def busy(self) -> bool:
@@ -363,6 +370,10 @@ class SecureClientChannel(Struct):
     bound: float
     update: OwnUpdate | None = None
     tensors: dict[str, Ref] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, job: JobFile, slot: int) -> SecureClientChannel | UnsetType:
+        return cls(slot, job.privacy.secure.bound) if job.privacy.secure else UNSET
 
     def hold(self, update: OwnUpdate, trained: Ref | None, base: Ref) -> None:
         """Keep an update until a head asks for it. trained: None in a round that only evaluates."""

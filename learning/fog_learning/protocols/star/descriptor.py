@@ -44,7 +44,6 @@ from msgspec import UNSET, Struct, UnsetType
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
-from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
 from fog_learning.core.method import ModelFacts, OwnKind, Role, ledger_of
 from fog_learning.core.op_table import rows
 from fog_learning.core.round_settings import StarSettings
@@ -60,9 +59,12 @@ from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest
 from fog_learning.protocols.rounds.local_steps import StepChooser
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.strikes import Strikes
+from fog_learning.protocols.secure.channel import SecureClientChannel, SecureServerChannel
 from fog_learning.protocols.star.messages import Behind, CatchUp, CodedCall, CodedUpdate, NoUpdate, RoundCall, Update
 from fog_learning.protocols.star.server import Server
+from fog_learning.protocols.star.server_channel import CompressedServerEnd
 from fog_learning.protocols.star.trainer import Trainer, TrainerOps
+from fog_learning.protocols.star.trainer_channel import CompressedTrainerEnd
 from fog_learning.protocols.star.trainers import Newcomers, Trainers
 from fog_learning.strategies.commands import check_strategy
 
@@ -103,7 +105,8 @@ def build(job: JobFile, plan: Struct, peer: Peer, ops: TrainerOps | UnsetType = 
             strikes=Strikes(rules.strikes),
             trainers=trainers,
             remote=RemoteEvaluation.of(job, peer),
-            compressed=CompressedServerChannel.of(job, plan.nominal_steps),
+            compressed=CompressedServerEnd.of(job, plan.nominal_steps),
+            secure=SecureServerChannel.of(job),
             adaptation=job.adaptation or UNSET,
             learner=bool(job.learner or job.privacy.dp) or UNSET,
             first_weights=FirstWeightsRequest.of(job),
@@ -116,7 +119,8 @@ def build(job: JobFile, plan: Struct, peer: Peer, ops: TrainerOps | UnsetType = 
         slot=peer.slot,
         late=job.stragglers.late,
         late_rounds=job.stragglers.late_rounds,
-        compressed=CompressedClientChannel.of(job, peer.slot),
+        compressed=CompressedTrainerEnd.of(job, peer.slot),
+        secure=SecureClientChannel.of(job, peer.slot),
         ops=ops,
         adaptation=job.adaptation or UNSET,
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable
-from typing import Annotated
+from typing import Annotated, TypeAlias
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
@@ -77,6 +77,10 @@ class Update(Fading, frozen=True, tag="Update"):
         """An update that counts also in later rounds stays for as many rounds longer."""
         return self if newer < WHOLE + keep - self.round else None
 
+    def as_ready(self) -> Update:
+        """Return the update without its weights and metrics, as a report that the trainer has them."""
+        return Update(self.round, None, self.examples, self.slots, {}, self.branch)
+
 
 class NoUpdate(Struct, frozen=True, tag="Trouble"):
     """Trainer -> server: the trainer has no update in this round. why: the reason, for a person."""
@@ -110,6 +114,10 @@ class CodedCall(Catching, frozen=True, tag="C", omit_defaults=True, rename={"num
     lost: Annotated[dict[SlotNumber, Lost], Meta(max_length=MANY)] = field(default_factory=dict)
     steps: Steps | UnsetType = UNSET
 
+    @classmethod
+    def of(cls, call: RoundCall, model: Delivery, up: Scheme | None) -> CodedCall:
+        return cls(call.number, model, train=call.train, rate=call.rate, gain=call.gain, up=up, lost=call.lost, steps=call.steps)
+
     @property
     def branch(self) -> Branch:
         return branch_at(self.model.digest)
@@ -129,6 +137,16 @@ class CodedUpdate(Update, frozen=True, tag="U", omit_defaults=True):
     numbers: Numbers = field(name="x", default_factory=dict)
     branch: Branch = field(name="b", default="")
     stamp: Stamp | None = field(name="t", default=None)
+
+
+AnyCall: TypeAlias = RoundCall | CodedCall
+AnyUpdate: TypeAlias = Update | CodedUpdate
+Stamps: TypeAlias = dict[tuple[int, int], Stamp]
+"""(slot, round) -> the stamp of that update."""
+
+
+def stamp_of(update: Update) -> Stamp | None:
+    return update.stamp if isinstance(update, CodedUpdate) else None
 
 
 class Behind(Struct, frozen=True, tag="Behind"):

@@ -11,7 +11,6 @@ from fog_common.compat.backports import Self
 from fog_common.runtime.machine import (
     Blob,
     Cancel,
-    Cast,
     Close,
     Command,
     Delivered,
@@ -20,7 +19,6 @@ from fog_common.runtime.machine import (
     Handle,
     Joined,
     Left,
-    Machine,
     Measure,
     Numbers,
     Peer,
@@ -30,44 +28,30 @@ from fog_common.runtime.machine import (
     RoundRecord,
     Run,
     Save,
-    Send,
     Started,
     Waiting,
     WakeAt,
     Woke,
 )
 from fog_common.wire.control.slots import Slots
-from fog_learning.compression.channel import PLAIN_SERVER, SERVER_OPS, CompressedServerChannel, ServerChannel
-from fog_learning.compression.held import HeldModel
-from fog_learning.compression.messages import Delivery, Stamp
-from fog_learning.core.evaluation_sums import federated_numbers, rated_numbers, weighted_mean
+from fog_learning.core.evaluation_sums import rated_numbers, weighted_mean
 from fog_learning.core.round_log import Ledger
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.aggregation import Aggregation
-from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import Adaptation, Stragglers
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
 from fog_learning.protocols.rounds.adapting import adapted_numbers
 from fog_learning.protocols.rounds.closing import Closing, stale_weight
 from fog_learning.protocols.rounds.contributions import Valuation
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
+from fog_learning.protocols.rounds.hooks import RoundHooks
 from fog_learning.protocols.rounds.local_steps import StepChooser, pace_numbers
 from fog_learning.protocols.rounds.slow_members import Instance
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.rounds.train_metrics import mean_metrics, measure_loss
-from fog_learning.protocols.star.messages import (
-    Behind,
-    Branch,
-    CatchUp,
-    CodedCall,
-    CodedUpdate,
-    NoUpdate,
-    Part,
-    RoundCall,
-    Update,
-    branch_at,
-    branch_of,
-)
+from fog_learning.protocols.secure.channel import TOO_FEW, Abandoned, Broken, Opened
+from fog_learning.protocols.star.messages import AnyUpdate, Branch, NoUpdate, Part, RoundCall, Stamps, Update, branch_of, stamp_of
+from fog_learning.protocols.star.server_channel import CHANNEL_OPS, Recall, ServerEvent, ServerWithChannel
 from fog_learning.protocols.star.trainers import Trainers
 from fog_learning.strategies.commands import ServerStrategy, UpdateBatches, few
 
@@ -84,13 +68,17 @@ class Counted(Struct):
     weights: Ref | None = None
     """Until the round closes, if its updates are not added up as they come."""
 
+    @property
+    def slot(self) -> int:
+        return self.slots.members[0]
+
 
 AHEAD: Final = 8
 """Rounds beyond the open one whose updates are kept."""
 
 
 class Tally(Struct, omit_defaults=True):
-    """What the open round has collected. A checkpoint is made between two rounds, so a server never goes on from a stored one."""
+    """What the open round has collected. Only a channel that collects held-back updates makes a checkpoint within a round."""
 
     answers: list[Counted] = field(default_factory=list)
     sum: Handle | None = None
@@ -103,8 +91,8 @@ class Tally(Struct, omit_defaults=True):
     """Late updates in the sum."""
     stale: int = 0
     """Rounds by which the oldest of them is late."""
-    stamps: dict[tuple[int, int], Stamp] = field(default_factory=dict)
-    """(slot, round) -> stamp, of the updates that were taken."""
+    stamps: Stamps = field(default_factory=dict)
+    """Of the updates that were taken."""
     interrupted: dict[str, Instance] = field(default_factory=dict)
     """Trainers that left with the round's call. The runtime completes that call if the same instance returns."""
 
@@ -113,7 +101,13 @@ class Tally(Struct, omit_defaults=True):
         return next((f"slot {slot}: {self.troubled[slot]}" for slot in sorted(self.troubled)), "")
 
 
-class Server(Machine):
+class Server(ServerWithChannel):
+    """Runs the rounds of a star: it calls the trainers, decides which updates count, and makes the next weights of them.
+
+    A round is `open` until `closing` lets it end, and `averaging` until its weights are ready. Then the server writes a checkpoint and opens the
+    next round, or is `idle` while it has no trainer. How models and updates travel is left to its `channel`, and optional features to its `hooks`.
+    """
+
     plan: StarSettings
     ledger: Ledger
     closing: Closing
@@ -131,13 +125,12 @@ class Server(Machine):
     """round -> slots whose update came, for the open round and the few before it."""
     few: int = 0
     """The last round that had too few updates for the job's rule."""
-    late: list[Update | CodedUpdate] = field(default_factory=list)
+    late: list[AnyUpdate] = field(default_factory=list)
     """Late updates that wait to be added to the open or the next round. With `late: drop`, only while their round may reopen."""
     ahead: list[Update] = field(default_factory=list)
     """Updates of rounds that a lost server had opened; they count if the same weights are made again."""
     since: float = 0.0
     remote: RemoteEvaluation | None = None
-    compressed: CompressedServerChannel | None = field(default=None, name="coding")
     adaptation: Adaptation | UnsetType = UNSET
     learner: bool | UnsetType = UNSET
     """Training need not report a loss: a Learner chooses its metrics, and differential privacy withholds them."""
@@ -154,8 +147,8 @@ class Server(Machine):
         return None if self.plan.server_optimizer == "none" else ServerStrategy(self.plan, self.moments)
 
     @property
-    def channel(self) -> ServerChannel:
-        return self.compressed or PLAIN_SERVER
+    def hooks(self) -> RoundHooks:
+        return RoundHooks(self.pace, self.valuation)
 
     @property
     def round(self) -> int:
@@ -183,10 +176,13 @@ class Server(Machine):
     def step(self, event: Event, now: float) -> list[Command]:
         if self.ledger.over:
             return []
-        commands = self._step(event, now)
-        return commands if self.compressed is None else self._with_coded_calls(self.compressed, commands, event)
+        like = self.weights if self.round <= self.ledger.rounds else None
+        commands, events = self.channel.receive(event, self.trainers.live, like, now)
+        for each in events:
+            commands += self._step(each, now)
+        return commands
 
-    def _step(self, event: Event, now: float) -> list[Command]:
+    def _step(self, event: ServerEvent, now: float) -> list[Command]:
         match event:
             case Started(roster):
                 self._meet(roster)
@@ -199,51 +195,41 @@ class Server(Machine):
                 calls = [call for task in self.trainers.live if task not in before for call in self._recall(task)]
                 return [*restoring, *calls, *(self._open(now) if self.phase == "idle" else self._close_if_ready(now))]
             case Joined(peer) if peer.role == "trainer":
-                self.trainers.resting.joined(peer)
-                if not self._admit(peer):
-                    return []
-                if self.phase == "idle":
-                    return self._open(now)
-                if self.phase == "open" and peer.task in self.trainers.called and peer.slot not in self.heard[self.round]:
-                    if self.tally.troubled.pop(peer.slot, None) is None and self._goes_on(peer):
-                        return []
-                    return [Send(peer.task, self.trainers.call_for(peer.slot, self._call()), latest=True)]
-                return [] if peer.task in self.trainers.called else self._close_if_ready(now)  # the round may need a substitute
+                return self._joined(peer, now)
             case Left(peer, False) if peer.role == "trainer":  # in order: Joined comes with its new instance
-                if self.phase == "open" and peer.task in self.trainers.called and not self._answered(peer.slot):
-                    self.trainers.resting.miss(peer.task, now, self._late_rounds)
-                    self.tally.interrupted[peer.task] = (peer.since, peer.incarnation)
-                self.trainers.resting.left(peer)
-                self._give_up(peer.slot)
-                return self._close_if_ready(now)
+                return self._left(peer, now)
             case Delivered(sender, Update() | NoUpdate() as said) if not self._owns(sender, said.slots):
-                return [Measure("updates", 1, "bad")]
-            case Delivered(_, CodedUpdate()) if self.compressed is None:
                 return [Measure("updates", 1, "bad")]
             case Delivered(_, Update() as update):
                 return self._hear(update, now)
             case Delivered(_, NoUpdate(number, slots, why)) if self.phase == "open" and number == self.round:
                 self.tally.troubled |= {slot: why for slot in slots if slot not in self.heard[number] and self.trainers.is_chosen(slot, number)}
                 return [Measure("updates", 1, "troubled"), *self._close_if_ready(now)]
-            case Delivered(sender, Behind() as behind) if self.compressed is not None and sender in self.trainers.live:
-                return self._catch_up(self.compressed, sender, behind)
+            case Recall(task):
+                return self._recall(task)
+            case Opened():
+                return self._collected(event, now)
+            case Abandoned(dropped):
+                return self._call_again(dropped, now)
+            case Broken(why):
+                return self.ledger.fail(f"secure aggregation failed in round {self.round}: {why}")
             case Woke():
                 return [*self._take_ahead(now), *self._close_if_ready(now)]
             case Ran(("init",), refs, numbers):
                 self.weights = self.channel.begin(refs, numbers)
                 return [Save(0), *self._open(now)]
             case Ran(("granted", number), _, numbers) if self.phase == "open" and number == self.round and self.trainers.asking:
-                return [*self.trainers.granted(self._call(), numbers), *self._close_if_ready(now)]
-            case Ran(("valued", _), _, numbers) if self.valuation:
-                self.valuation.values = numbers
+                return [*self.trainers.granted(self._call(), self.channel, numbers), *self._close_if_ready(now)]
+            case Ran(("valued", _), _, numbers):
+                self.hooks.ran(numbers)
             case Ran(("mean", number), _, numbers):
                 self.few = int(number) if numbers.get("median") else self.few
-                if self.custom_strategy and self.phase == "averaging" and number == self.round:
-                    return self._mean_and_step(numbers.get("n"))[1:]
+                if self.custom_strategy and self.strategy and self.phase == "averaging" and number == self.round:
+                    return [self._custom_step(self.strategy, numbers.get("n"))]
             case Ran(("weights", number), refs, numbers) if self.phase == "averaging" and number == self.round:
                 self.few = int(number) if numbers.get("median") else self.few
                 return self._averaged(refs, now)
-            case Ran((what, *_)) if what in SERVER_OPS:
+            case Ran((what, *_)) if what in CHANNEL_OPS:
                 if (weights := self.channel.ran(event)) is not None:
                     self.weights = weights
                     return self._closed(now)
@@ -268,10 +254,13 @@ class Server(Machine):
     def waiting(self, now: float) -> Waiting | None:
         if self.first_weights:
             return self.first_weights.waiting()
+        if self._has_too_few() and self._all_answered():
+            who = tuple(task for slot, task in self.trainers.owners.items() if slot not in self.heard[self.round])
+            return Waiting(TOO_FEW, len(self.tally.answers), self.channel.min_updates, who, self.closing.opened_at)
         if self.phase == "idle" or (self.phase == "open" and not self.trainers.live):
             return Waiting("trainers that are not held out" if self.trainers.newcomers else "trainers", 0, 1, (), self.since)
         if self.phase != "open":
-            return None if self.remote is None else self.remote.waiting(self.ledger)
+            return self.channel.waiting() or (None if self.remote is None else self.remote.waiting(self.ledger))
         if self.trainers.asking:
             return Waiting("a grant of the link", since=self.closing.opened_at)
         who = tuple(task for task, slot in self.trainers.called.items() if not self._answered(slot))
@@ -285,17 +274,17 @@ class Server(Machine):
 
     def stop(self, why: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         skipped = self.ledger.skip_ratings() if self.remote else []
-        if self.compressed is None:
+        if not self.channel.rebuilds:
             return [*skipped, *super().stop(why, roster, now)]
         self.phase, self.ledger.over = "stopping", False
         return [*skipped, *(self._rebuild() or self.ledger.finish(self.model))]
 
     def copied(self) -> Self | None:
         """The replica has no models if the channel can rebuild them. Only the job's last weights stay."""
-        if self.compressed is None:
+        if (replica := super().copied()) is None:
             return None
         weights = self.model if self.ledger.record(self.ledger.rounds) else None
-        return replace(self, weights=weights, moments=self.moments if self.custom_strategy else {}, compressed=self.compressed.copied())
+        return replace(replica, weights=weights, moments=self.moments if self.custom_strategy else {})
 
     def _rebuild(self) -> list[Command]:
         self.weights, rebuilding = self.channel.rebuild(self.weights, ",".join(self.plan.layers))
@@ -304,7 +293,7 @@ class Server(Machine):
     @property
     def _evaluates_before_saving(self) -> bool:
         """Behind the Save, the op would bring the weights into a replica that has none. A restart must then run it anew."""
-        return self.compressed is not None and self.remote is None
+        return self.channel.rebuilds and self.remote is None
 
     def _restore(self, label: int) -> list[Command]:
         evaluates = self._evaluates_before_saving and self.ledger.rates_here(label) and self.ledger.waits_for(label)
@@ -319,33 +308,57 @@ class Server(Machine):
     @property
     def _may_accept_late(self) -> bool:
         """Whether the job's checks would allow `late: accept`."""
-        fits_codec = self.compressed is None or self.compressed.up.codec not in ("tcs", "sign")
-        return type(self) is Server and self.rules.streams and not self.pace and fits_codec
+        return type(self) is Server and self.rules.streams and self.hooks.steps is UNSET and self.channel.takes_late_updates
 
     def progress(self) -> int:
         return self.ledger.shown
 
-    # -- a round opens -----------------------------------------------------------------
+    # -- trainers come and go ----------------------------------------------------------
 
     def _meet(self, roster: tuple[Peer, ...]) -> None:
         live = [peer for peer in roster if peer.role == "trainer"]
         for slot in self.trainers.owners.keys() - {peer.slot for peer in live}:
             self._give_up(slot)
         self.trainers.live = {}
-        if self.pace:
-            self.pace.meet(live)
+        self.hooks.meet(live)
         for peer in live:
             self._admit(peer)
 
+    def _joined(self, peer: Peer, now: float) -> list[Command]:
+        self.trainers.resting.joined(peer)
+        if not self._admit(peer):
+            return []
+        if self.phase == "idle":
+            return self._open(now)
+        if peer.task not in self.trainers.called:
+            return self._close_if_ready(now)  # the round may need a substitute
+        if self.phase != "open" or peer.slot in self.heard[self.round]:
+            return []
+        had_trouble = self.tally.troubled.pop(peer.slot, None) is not None
+        return [self._call_one(peer.task, peer.slot)] if had_trouble or not self._goes_on(peer) else []
+
+    def _left(self, peer: Peer, now: float) -> list[Command]:
+        if self.phase == "open" and peer.task in self.trainers.called and not self._answered(peer.slot):
+            self.trainers.resting.miss(peer.task, now, self._late_rounds)
+            self.tally.interrupted[peer.task] = (peer.since, peer.incarnation)
+        self.trainers.resting.left(peer)
+        self._give_up(peer.slot)
+        return self._close_if_ready(now)
+
     def _give_up(self, slot: int) -> None:
+        self._forget_held(slot)
         self.trainers.lose(slot)
 
     def _goes_on(self, peer: Peer) -> bool:
-        """Whether a trainer that has returned still works on its call. A second call would send the model again."""
-        return self.tally.interrupted.pop(peer.task, None) == (peer.since, peer.incarnation)
+        """Whether a trainer that has returned still works on its call. A second call would send the model again.
+
+        One that holds its update back may have reported it while it did not count as live.
+        """
+        return not self.channel.holds_back and self.tally.interrupted.pop(peer.task, None) == (peer.since, peer.incarnation)
 
     def _admit(self, peer: Peer) -> bool:
         """Let a trainer take part, unless its node is out of the job."""
+        self._forget_held(peer.slot)
         self.trainers.owners[peer.slot] = peer.task
         if admitted := self.strikes.meet(peer):
             self.trainers.admit(peer, self.round)
@@ -353,6 +366,8 @@ class Server(Machine):
         else:
             self.trainers.lose(peer.slot)
         return admitted
+
+    # -- a round opens -----------------------------------------------------------------
 
     def _open(self, now: float) -> list[Command]:
         """Open the next round (the one after the last only evaluates the result), or wait for trainers."""
@@ -367,19 +382,30 @@ class Server(Machine):
         kept = self.stragglers.late_rounds if self.stragglers.late == "accept" else 1
         self.heard = {number: slots for number, slots in self.heard.items() if number >= self.round - kept}
         self.trainers.resting.open(self.round, now)
-        calls = self.trainers.open(self._call(), self.round - kept)
+        calls = self.trainers.open(self._call(), self.channel, self.round - kept)
         self.closing.open(now, len(self.trainers.live), len(self.trainers.called))
         return [*calls, *self._alarm()]
 
     def _call(self) -> RoundCall:
         assert self.weights is not None
         rate = self.ledger.evaluation.where == "federated" and self.ledger.rates(self.round - 1)
-        steps = self.pace.steps if self.pace else UNSET
-        return RoundCall(self.round, self.weights, train=self.round <= self.ledger.rounds, rate=rate, branch=self.branch, steps=steps)
+        return RoundCall(self.round, self.weights, train=self.round <= self.ledger.rounds, rate=rate, branch=self.branch, steps=self.hooks.steps)
+
+    def _call_one(self, task: str, slot: int) -> Command:
+        return self.channel.call(task, slot, self.trainers.call_for(slot, self._call()))
+
+    def _recall(self, task: str) -> list[Command]:
+        """Let the channel call a trainer again that has no usable call of the open round."""
+        slot = self.trainers.called.get(task)
+        if self.phase != "open" or slot is None or self._answered(slot):
+            return []
+        return self.channel.recall(task, slot, self.trainers.call_for(slot, self._call()))
 
     def _alarm(self) -> list[Command]:
-        known = self.closing.opened_at if any(update.round <= self.round for update in self.ahead) else None
-        return [WakeAt(min(at))] if (at := [at for at in (known, *self.closing.wakes_at()) if at is not None]) else []
+        times = [at for at in self.closing.wakes_at() if at is not None]
+        if any(update.round <= self.round for update in self.ahead):
+            times.append(self.closing.opened_at)  # at once, for `_take_ahead`
+        return [WakeAt(min(times))] if times else []
 
     # -- updates come ------------------------------------------------------------------
 
@@ -389,19 +415,21 @@ class Server(Machine):
 
     def _hear(self, update: Update, now: float) -> list[Command]:
         task, is_late = self.trainers.owners[update.slots.members[0]], update.round < self.round or self.phase != "open"
+        if self.channel.holds_back and task not in self.trainers.live:
+            return [Measure("updates", 1, "late")]
         was_expected = is_late and self.trainers.resting.arrived_late(task, update.round, now)
         return [*self._take(update, now), *(self._close_if_ready(now) if was_expected else ())]
 
     def _take(self, update: Update, now: float) -> list[Command]:
-        number = update.round
-        self.channel.hear(update.slots.members[0], _stamp_of(update))
+        number, slot = update.round, update.slots.members[0]
+        self.channel.hear(slot, stamp_of(update))
         if number > self.round:
             return self._keep_ahead(update)
-        if number not in self.heard or not self.trainers.is_chosen(update.slots.members[0], number):  # too old, or called by a lost server
+        if number not in self.heard or not self.trainers.is_chosen(slot, number):  # too old, or called by a lost server
             return [Measure("updates", 1, "late")]
-        if number == self.round and not self._is_current(update):  # made from weights that a server before us had, and lost
-            return [Measure("updates", 1, "late"), *self._recall(self.trainers.owners[update.slots.members[0]])]
-        heard, (slot,) = self.heard[number], update.slots
+        if number == self.round and not self.channel.is_current(update, self.branch, self.phase == "open"):  # made from a lost server's weights
+            return [Measure("updates", 1, "late"), *self._recall(self.trainers.owners[slot])]
+        heard = self.heard[number]
         if slot in heard:
             return [Measure("updates", 1, "repeated")]
         if self.trainers.garbles(slot, number, self.round):
@@ -411,9 +439,7 @@ class Server(Machine):
         if self._is_void(update):
             return [Measure("updates", 1, "late")]
         trains = self._trains(update)
-        if trains and (
-            why := "it has no weights" if update.weights is None else self.strikes.overstated(self.trainers.owners[slot], update.examples)
-        ):
+        if trains and (why := self._fault_of(update)):
             return [Measure("updates", 1, "bad"), *self._refuse(slot, why, number, now)]
         heard[slot] = True
         if number < self.round or self.phase != "open":
@@ -434,6 +460,12 @@ class Server(Machine):
             ]
         return [*adding, *self._close_if_ready(now)]
 
+    def _fault_of(self, update: Update) -> str | None:
+        """The reason to refuse the update of a training without looking at its weights."""
+        if update.weights is None and not self.channel.holds_back:
+            return "it has no weights"
+        return self.strikes.overstated(self.trainers.owners[update.slots.members[0]], update.examples) or None
+
     def _is_void(self, update: Update) -> bool:
         """Whether a method has a reason of its own to drop the update as late."""
         return False
@@ -445,17 +477,13 @@ class Server(Machine):
     def _arrived(self, update: Update, seconds: float) -> None:
         """An update counts in the open round, so long after its opening."""
         self.trainers.arrived(update, seconds)
-        if self.pace and isinstance(update.weights, Blob):
-            self.pace.model_bytes = update.weights.size
+        if isinstance(update.weights, Blob):
+            self.hooks.note_size(update.weights.size)
         self.channel.arrived(update.slots.members[0], seconds, update.weights, update.numbers)
-
-    def _is_current(self, update: Update) -> bool:
-        """Whether an update of this round was made from its weights. While the round closes, any coded one is late."""
-        return update.branch == self.branch if self.compressed is None else self.phase != "open" or self._base_of(update) is not None
 
     def _keep_ahead(self, update: Update) -> list[Command]:
         others = [other for other in self.ahead if (other.round, other.slots) != (update.round, update.slots)]
-        if update.round > self.round + AHEAD or self.compressed is not None:  # a coded one comes again when it is called
+        if update.round > self.round + AHEAD or self.channel.repeats_updates:
             return [Measure("updates", 1, "late")]
         self.ahead = [*others, update]
         return []
@@ -474,9 +502,10 @@ class Server(Machine):
         assert update.weights is not None
         self.tally.sum = Handle(f"sum{self.round}")
         slot, into = update.slots.members[0], self.tally.sum if self.rules.streams else Handle(f"update{self.round}-{index}")
-        if (stamp := _stamp_of(update)) is not None:
+        if (stamp := stamp_of(update)) is not None:
             self.tally.stamps[slot, update.round] = stamp
-        run, model = self.channel.take(self.rules, (update.weights, n), self.weights, into, ("added", self.round, index, slot), self._base_of(update))
+        tag = ("added", self.round, index, slot)
+        run, model = self.channel.take(self.rules, (update.weights, n), self.weights, into, tag, self.channel.base_of(update))
         if index >= 0:
             self.tally.answers[index].weights = model
         return run
@@ -511,19 +540,24 @@ class Server(Machine):
     def _answered(self, slot: int) -> bool:
         return slot in self.heard[self.round] or slot in self.tally.troubled
 
+    def _all_answered(self) -> bool:
+        return all(self._answered(slot) for slot in self.trainers.called.values())
+
     def _close_if_ready(self, now: float) -> list[Command]:
         if self.phase != "open" or self.trainers.asking:
             return []
+        if self._has_too_few():
+            return self._call_more() if self._all_answered() else []
         have, live = len(self.heard[self.round]), len(self.trainers.called)
-        complete = have + len(self.tally.troubled) >= live and all(self._answered(slot) for slot in self.trainers.called.values())
+        complete = have + len(self.tally.troubled) >= live and self._all_answered()
         stuck = complete and not have and any(slot not in self.tally.refused for slot in self.trainers.called.values())
         members = live + len(self.trainers.left_out)  # a rest does not lower the quorum
-        if complete and 0 < have < self.closing.required(members) and (calls := self.trainers.wake(self._call())):
+        if complete and 0 < have < self.closing.required(members) and (calls := self.trainers.wake(self._call(), self.channel)):
             return [*calls, *self._alarm()]
         waits_for_none = complete and not self._expects_late(have, members)
         if self.closing.offer(now, have, members, waits_for_none) != "open" or (complete and self.trainers.in_vain(stuck)):
             return self.tally.batches.flush() if self.tally.batches.busy else self._close(now)
-        if complete and not have and (calls := self.trainers.widen(self._call())):
+        if complete and not have and (calls := self.trainers.widen(self._call(), self.channel)):
             return [*calls, *self._alarm()]
         if stuck:
             return self.ledger.fail(f"no trainer can continue in round {self.round}: {self.tally.first_trouble}")
@@ -536,16 +570,19 @@ class Server(Machine):
 
     def _close(self, now: float) -> list[Command]:
         self.closing.close()
-        if self.round > self.ledger.rounds:
+        trains = self.round <= self.ledger.rounds
+        ready = ((self.trainers.owners[answer.slot], answer.slot, answer.examples if trains else 0) for answer in self.tally.answers)
+        if requests := self.channel.collect(self.round, ready, now):
+            self.phase = "averaging"
+            return requests
+        if not trains:
             return self._evaluated(self.ledger.rounds, self._federated())
         self.phase = "averaging"
         assert self.weights is not None
         if self._is_empty():
             return self._averaged({"weights": self.weights, **self.moments}, now)
-        if not self.valuation:
-            return self._merging()
-        updates = [(each.weights, {each.slots.members[0]: each.examples}) for each in self._good() if each.weights is not None]
-        return [*self.valuation.begin(self.round, self.weights, updates), *self._merging()]
+        updates = [(each.weights, {each.slot: each.examples}) for each in self._good() if each.weights is not None]
+        return [*self.hooks.before_merge(self.round, self.weights, updates), *self._merging()]
 
     def _reopen(self, now: float) -> list[Command]:
         """Every update of the closing round was refused, so those that have arrived since are not late after all."""
@@ -560,17 +597,26 @@ class Server(Machine):
 
     def _merging(self) -> list[Command]:
         """The ops that make the next weights; the last has the tag ("weights", round)."""
-        return self._mean_and_step()[: 1 if self.custom_strategy else 2]  # a user's strategy waits until it is known which updates were refused
+        if self.strategy is None:
+            return [self._mean()]
+        mean, step = self._mean_and_step(self.strategy)
+        return [mean] if self.custom_strategy else [mean, step]
 
-    def _mean_and_step(self, examples: float | None = None) -> list[Command]:
+    def _custom_step(self, strategy: ServerStrategy, examples: float | None) -> Run:
+        """A user's strategy runs only after the mean has ended, when it is known which updates were refused."""
+        _, step = self._mean_and_step(strategy, examples)
+        return step
+
+    def _mean(self) -> Run:
+        assert self.weights is not None
+        models = [(answer.weights, answer.examples) for answer in self._good() if answer.weights is not None]
+        return self.channel.merge(self.rules, models, self.weights, self.tally.sum, ("weights", self.round), self.round)
+
+    def _mean_and_step(self, strategy: ServerStrategy, examples: float | None = None) -> list[Run]:
         assert self.weights is not None
         good = self._good()
-        models = [(answer.weights, answer.examples) for answer in good if answer.weights is not None]
-        mean = self.channel.merge(self.rules, models, self.weights, self.tally.sum, ("weights", self.round), self.round)
-        if self.strategy is None:
-            return [mean]
-        slots = [*(answer.slots.members[0] for answer in good), *(slot for _, (slot,), _ in self.tally.mixed)]
-        return [*self.strategy.after(mean, self.weights, self.round, slots, examples or sum(answer.examples for answer in good))]
+        slots = [*(answer.slot for answer in good), *(slot for _, (slot,), _ in self.tally.mixed)]
+        return strategy.after(self._mean(), self.weights, self.round, slots, examples or sum(answer.examples for answer in good))
 
     def _good(self) -> list[Counted]:
         """The answers that count, by slot: no result depends on the order in which they came."""
@@ -591,8 +637,8 @@ class Server(Machine):
         if self.stragglers.late != "accept":
             self.late = []
         self.tally.sum, good = None, self._good()
-        self.trainers.note(answer.slots.members[0] for answer in good)
-        self._record_attendance({answer.slots.members[0] for answer in good}, now)
+        self.trainers.note(answer.slot for answer in good)
+        self._record_attendance({answer.slot for answer in good}, now)
         for answer in good:
             answer.weights = None
         parts = [*self.tally.mixed, *((self.round, answer.slots.members, self.branch) for answer in good)]
@@ -600,11 +646,10 @@ class Server(Machine):
         self.channel.close(self.round, ((slot, made, self.tally.stamps.get((slot, made))) for made, (slot,), _ in parts))
         slots = Slots.of(*(slot for answer in good for slot in answer.slots), *(slot for _, late, _ in self.tally.mixed for slot in late))
         trained = mean_metrics((answer.examples, answer.numbers) for answer in good) if self.learner else {"loss": self._loss()}
-        numbers = {**trained, **self.channel.numbers, **(self.valuation.take() if self.valuation else {})}
-        if self.pace:
-            timed = pace_numbers((answer.examples, answer.numbers) for answer in good)
-            numbers |= self.pace.close(trained | timed, now - self.closing.opened_at, now, len(good))
-            self.branch = branch_of(f"{self.branch}/{self.pace.steps}", ())  # a round that is closed again may choose other steps
+        timed = pace_numbers((answer.examples, answer.numbers) for answer in good)
+        numbers = trained | self.channel.numbers | self.hooks.close(trained | timed, now - self.closing.opened_at, now, len(good))
+        if self.hooks.steps is not UNSET:  # a round that is closed again may choose other steps
+            self.branch = branch_of(f"{self.branch}/{self.hooks.steps}", ())
         if not good and self.trainers.in_vain(stuck=False):
             numbers.pop("loss", None)
         record = RoundRecord(
@@ -645,12 +690,10 @@ class Server(Machine):
 
     def _federated(self) -> Numbers:
         """The evaluation of all held-out rows, from those of the trainers' own."""
-        ratings = {answer.slots.members[0]: answer.rating for answer in self._good()}
-        return (
-            federated_numbers(ratings, self.ledger.metrics)
-            if self.adaptation is UNSET or self.round <= self.ledger.rounds
-            else adapted_numbers(self.adaptation, ratings)
-        )
+        ratings = {answer.slot: answer.rating for answer in self._good()}
+        if self.adaptation is not UNSET and self.round > self.ledger.rounds:
+            return adapted_numbers(self.adaptation, ratings)
+        return self.channel.evaluation(ratings, self.ledger.metrics)
 
     def _evaluated(self, number: int, numbers: Numbers) -> list[Command]:
         rated = self.ledger.rate(number, numbers)
@@ -658,63 +701,45 @@ class Server(Machine):
             return rated
         return [*rated, *self.ledger.finish(self.model)]
 
-    # -- the messages of a compressed channel ------------------------------------------
+    # -- updates that the trainers hold back until the channel collects them -----------
 
-    def _with_coded_calls(self, channel: CompressedServerChannel, commands: list[Command], event: Event) -> list[Command]:
-        """The commands with a CodedCall for each RoundCall."""
-        channel.place()
-        live = self.trainers.live
-        again = event.peer.task if isinstance(event, Joined) else event.sender if isinstance(event, Delivered) else ""
-        coded: list[Command] = []
-        for command in commands:
-            match command:
-                case Send(task, RoundCall() as call):
-                    coded.append(Send(task, _call_one(channel, call, live[task], task == again), latest=True))
-                case Cast(role, RoundCall() as call) if (model := channel.broadcast(live.values())) is not None:
-                    up = channel.up_of(next(iter(live.values()), -1))
-                    coded.append(Cast(role, replace(_coded(call, model, up), receipts=channel.receipts.newest), latest=True))
-                case Cast(_, RoundCall() as call):
-                    coded += [Send(task, _call_one(channel, call, slot), latest=True) for task, slot in live.items()]
-                case _:
-                    coded.append(command)
-        return coded
+    def _has_too_few(self) -> bool:
+        return self.phase == "open" and len(self.tally.answers) < self.channel.min_updates
 
-    def _catch_up(self, channel: CompressedServerChannel, task: str, behind: Behind) -> list[Command]:
-        if not channel.references:
-            return self._recall(task)
-        model = channel.deliver(slot := self.trainers.live[task], behind.holds)
-        channel.holds[slot] = model.digest
-        channel.calling([slot], None)
-        answer = Send(task, CatchUp(behind.calls, model, channel.receipts.of(slot)), latest=True)
-        return [answer, *([] if model.digest == behind.wants else self._recall(task))]
+    def _call_more(self) -> list[Command]:
+        """All called trainers have answered, and too few have an update."""
+        if self.tally.troubled and len(self.trainers.owners) - len(self.tally.troubled) < self.channel.min_updates:
+            return self.ledger.fail(f"round {self.round} has too few {TOO_FEW}: {self.tally.first_trouble}")
+        return self.trainers.widen(self._call(), self.channel)
 
-    def _recall(self, task: str) -> list[Command]:
-        """With `up: auto`: call a trainer that has no call, or one with another reference than its own, such as one that a replica lacks."""
-        slot = self.trainers.called.get(task)
-        if self.compressed is None or self.compressed.chooser is None or self.phase != "open" or slot is None or self._answered(slot):
-            return []
-        return [Send(task, self.trainers.call_for(slot, self._call()), latest=True)]
+    def _forget_held(self, slot: int) -> None:
+        """The slot's trainer is gone or is a new instance, and so is an update that it has held back."""
+        if self.channel.holds_back and self.phase == "open" and self.heard[self.round].pop(slot, False):
+            self.tally.answers = [answer for answer in self.tally.answers if answer.slot != slot]
 
-    def _base_of(self, update: Update) -> HeldModel | None:
-        """The reference model of the open round from which the update was made, if any."""
-        references = () if self.compressed is None else self.compressed.references.values()
-        return next((each.held for each in references if branch_at(each.held.digest) == update.branch), None)
+    def _call_again(self, dropped: dict[str, str], now: float) -> list[Command]:
+        """Reopen the round without the updates of the trainers that have dropped out."""
+        self.phase, self.heard[self.round] = "open", {answer.slot: True for answer in self.tally.answers}
+        for slot, task in self.trainers.owners.items():
+            if task in dropped or task not in self.trainers.live:
+                self._forget_held(slot)
+            if reason := dropped.get(task):
+                self.tally.troubled[slot] = reason
+        calls = [self._call_one(task, slot) for task, slot in self.trainers.called.items() if not self._answered(slot)]
+        return [*calls, *self._close_if_ready(now)]
 
-
-def _coded(call: RoundCall, model: Delivery, up: Scheme | None) -> CodedCall:
-    return CodedCall(call.number, model, train=call.train, rate=call.rate, gain=call.gain, up=up, lost=call.lost, steps=call.steps)
-
-
-def _call_one(channel: CompressedServerChannel, call: RoundCall, slot: int, again: bool = False) -> CodedCall:
-    """again: the trainer has joined, and holds what the server cannot know. It gets the last change, and asks if that is not enough."""
-    model = channel.deliver(slot, channel.reference(slot).before if again else None)
-    channel.holds[slot] = model.digest
-    channel.calling([slot], None if again else model)
-    return replace(_coded(call, model, channel.up_of(slot)), receipt=channel.receipts.of(slot), again=again)
-
-
-def _stamp_of(update: Update) -> Stamp | None:
-    return update.stamp if isinstance(update, CodedUpdate) else None
+    def _collected(self, mean: Opened, now: float) -> list[Command]:
+        """Go on with the mean of the updates. Its metrics stand for those of each member."""
+        assert self.weights is not None
+        owners, members = self.trainers.owners, set(mean.members)
+        self.tally.troubled |= {slot: mean.declined[task] for slot, task in owners.items() if task in mean.declined}
+        self.tally.answers = [replace(answer, numbers=mean.metrics.training) for answer in self.tally.answers if owners[answer.slot] in members]
+        if mean.weights is None:
+            return self._evaluated(self.ledger.rounds, self._federated())
+        if self.strategy is None:
+            return self._averaged({"weights": mean.weights}, now)
+        examples = sum(answer.examples for answer in self.tally.answers)
+        return [self.strategy.step(self.weights, mean.weights, ("weights", self.round), self.round, len(self.tally.answers), examples)]
 
 
 _OPS = {
@@ -722,7 +747,7 @@ _OPS = {
     "granted": "asking the link",
     "weights": "averaging",
     "mean": "averaging",
-    **SERVER_OPS,
+    **CHANNEL_OPS,
     "rated": "the evaluation",
     "valued": "computing the contributions",
 }

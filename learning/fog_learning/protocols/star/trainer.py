@@ -18,11 +18,9 @@ from fog_common.runtime.machine import (
     Failed,
     Handle,
     Joined,
-    Machine,
     Measure,
     Numbers,
     OpNumbers,
-    Peer,
     Ran,
     Ref,
     Rewound,
@@ -33,10 +31,7 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_common.wire.control.slots import Slots
-from fog_learning.compression.channel import PLAIN_CLIENT, ClientChannel, CompressedClientChannel
 from fog_learning.compression.error_feedback import SentUpdate
-from fog_learning.compression.held import first
-from fog_learning.compression.messages import CHANGES
 from fog_learning.core.evaluation_sums import first_metric
 from fog_learning.core.op import CONSUME, FINAL
 from fog_learning.core.round_settings import StarSettings
@@ -47,8 +42,8 @@ from fog_learning.protocols.rounds.first_weights import gives_first_weights
 from fog_learning.protocols.rounds.local_steps import asked_steps, timed
 from fog_learning.protocols.rounds.sampling import gained, reported
 from fog_learning.protocols.rounds.slow_members import queue_length
-from fog_learning.protocols.rounds.train_metrics import measure_loss
-from fog_learning.protocols.star.messages import Behind, Branch, CatchUp, CodedCall, CodedUpdate, NoUpdate, RoundCall, Update, branch_at
+from fog_learning.protocols.star.messages import AnyCall, Branch, CodedUpdate, NoUpdate, Update, branch_at
+from fog_learning.protocols.star.trainer_channel import Blocked, Called, Obsolete, Resume, TrainerEvent, TrainerWithChannel
 
 
 class TrainerOps(Struct, frozen=True):
@@ -85,14 +80,7 @@ class OwnRound(Struct, frozen=True, array_like=True):
     before: Ref | None
 
 
-class Called(Struct, frozen=True):
-    """A RoundCall and its sender, which gets the answer."""
-
-    sender: str
-    round: RoundCall | CodedCall
-
-
-class Trainer(Machine):
+class Trainer(TrainerWithChannel):
     """A trainer may keep a state that it never sends: blocks that are not averaged, a personalised model, or a Learner's `round.state`.
 
     A round that is called again begins with the same state as the first time, so the state takes each round once (ADR 9). None stands for an empty
@@ -116,7 +104,6 @@ class Trainer(Machine):
     since: float = 0.0
     sharer: SampleSharer | None = None
     """Rows that nodes share; None: each trains on its own."""
-    compressed: CompressedClientChannel | None = field(default=None, name="coding")
     ops: TrainerOps | UnsetType = UNSET
     """UNSET: those of federated averaging."""
     adaptation: Adaptation | UnsetType = UNSET
@@ -134,10 +121,6 @@ class Trainer(Machine):
     """The round of the last update that was sent."""
 
     @property
-    def channel(self) -> ClientChannel:
-        return self.compressed or PLAIN_CLIENT
-
-    @property
     def held_out(self) -> bool:
         """Whether the trainer only adapts and evaluates the result."""
         return self.adaptation is not UNSET and self.slot < self.adaptation.held_out
@@ -149,12 +132,15 @@ class Trainer(Machine):
 
     @gives_first_weights
     def step(self, event: Event, now: float) -> list[Command]:
-        if self.held_out and isinstance(event, Delivered) and isinstance(event.message, RoundCall | CodedCall) and event.message.train:
+        if self.held_out and isinstance(event, Delivered) and isinstance(event.message, AnyCall) and event.message.train:
             return []
         shared = [] if self.sharer is None else self.sharer.step(event)
-        return [*shared, *self._step(event, now), *([] if self.compressed is None else self._follow(self.compressed, event, now))]
+        commands, events = self.channel.receive(event, self.doing, ",".join(self.plan.layers), now)
+        for each in events:
+            commands += self._step(each, now)
+        return [*shared, *commands]
 
-    def _step(self, event: Event, now: float) -> list[Command]:
+    def _step(self, event: TrainerEvent, now: float) -> list[Command]:
         match event:
             case Started():
                 self.since = now
@@ -162,20 +148,27 @@ class Trainer(Machine):
                 self.since, self.renewed = now, True  # the server may have fallen back together with us
             case Joined(peer) if peer.role == "server":
                 self.renewed = True
-            case Delivered(sender, RoundCall() as call) if self.compressed is None:
-                return self._called(Called(sender, call))
+            case Called():
+                return self._called(event)
+            case Resume():
+                return self._fetch()
+            case Obsolete():
+                self.newest -= 1
+                return self._go_on(now)
+            case SentUpdate():
+                return self._encoded(event, now)
             case Ran(("adapted", number, steps), _, numbers) if self._does(number) and (metric := first_metric(numbers)) is not None:
                 self.scores = {**self.scores, adapted_name(int(steps)): metric}
             case Ran(("scored", number), _, numbers) if self._does(number):
                 return self._scored(numbers, now)
             case Ran(("trained", number), refs, numbers, seconds) if self.doing and self._does(number):
                 return self._trained(refs, timed(numbers, seconds, self.doing.round.steps), now)
-            case Failed((what, number, *_), why) if self._does(number) and what != "followed":
+            case Failed((what, number, *_), why) if self._does(number):
                 return self._failed(str(what), why, now)
         return []
 
     def waiting(self, now: float) -> Waiting | None:
-        if self.compressed is not None and self.compressed.blocked:
+        if self.channel.is_blocked():
             return Waiting("the model", since=self.since)
         return None if self.doing else Waiting("the end of the training" if self.held_out else "the next round", since=self.since)
 
@@ -208,6 +201,10 @@ class Trainer(Machine):
 
     def _called(self, call: Called) -> list[Command]:
         number, anew = call.round.number, self._is_anew(call.round)
+        if self.channel.is_blocked() and (number >= self.newest or self.renewed):  # nothing has run for the call that this one replaces
+            return self._begin(call)
+        if held := self.channel.held_for(call.round):
+            return [Send(call.sender, held)]
         fresh = number > self.newest or (self.renewed and number <= self.newest) or anew or not call.round.train
         if not fresh or (self._does(number) and not anew):
             return []
@@ -217,13 +214,26 @@ class Trainer(Machine):
             self.next = call
         return []
 
-    def _is_anew(self, call: RoundCall | CodedCall) -> bool:
+    def _is_anew(self, call: AnyCall) -> bool:
         """Whether the call voids the training that was begun: the server fell back and closed the previous round again."""
         return call.number == self.newest and call.branch != self.branch
 
     def _begin(self, call: Called) -> list[Command]:
         self.doing, self.newest, self.branch, self.renewed, self.scores = call, call.round.number, call.round.branch, False, {}
-        return self._work(call, call.round.weights) if isinstance(call.round, RoundCall) else self._fetch()
+        return self._fetch()
+
+    def _fetch(self) -> list[Command]:
+        """Work on the running call if its model is here, and otherwise take the channel's next step towards it."""
+        assert self.doing is not None
+        match self.channel.model_of(self.doing):
+            case Run() as run:
+                return [run]
+            case Blocked(question):
+                return question if self.next is None else [*question, *self._go_on(self.since)]
+            case SentUpdate() as sent:
+                return [Send(self.doing.sender, self._message(sent)), *self._go_on(self.since)]
+            case model:
+                return self._work(self.doing, model)
 
     def _work(self, call: Called, model: Ref) -> list[Command]:
         number, ops = call.round.number, self.ops or AVERAGING
@@ -238,11 +248,11 @@ class Trainer(Machine):
         if call.round.train:
             skipping = self.channel.skip(number, call.round.model, ("encoded", number), call.round.up)
             commands += [skipping] if skipping else self._train(call.round, weights)
-            if isinstance(call.round, RoundCall) and self._is_frugal(model):
+            if self._is_frugal(model):
                 self.doing = Called(call.sender, replace(call.round, weights=CONSUMED))
         return commands
 
-    def _train(self, call: RoundCall | CodedCall, inputs: dict[str, Ref]) -> list[Command]:
+    def _train(self, call: AnyCall, inputs: dict[str, Ref]) -> list[Command]:
         """The ops of a training; the last has the tag ("trained", round)."""
         numbers: OpNumbers = {
             **self._numbers,
@@ -266,7 +276,7 @@ class Trainer(Machine):
         if self.doing.round.train:
             return []
         update = Update(self.doing.round.number, None, 0, Slots.of(self.slot), {}, self.doing.round.branch, self.scores)
-        answer = Send(self.doing.sender, self._outgoing(update), latest=True)
+        answer = Send(self.doing.sender, self.channel.outgoing(update), latest=True)
         return [answer, *self._go_on(now)]
 
     def _trained(self, refs: dict[str, Ref], numbers: Numbers, now: float) -> list[Command]:
@@ -274,13 +284,11 @@ class Trainer(Machine):
         number, sender, branch = self.doing.round.number, self.doing.sender, self.doing.round.branch
         self._grow(number, branch, refs.get("own"))
         call, examples = self.doing.round, int(numbers["examples"])
-        if examples and (
-            encoding := self.channel.encode(number, call.model, refs["weights"], ("encoded", number), examples, reported(numbers), call.up)
-        ):
-            return [encoding]
         weights = refs["weights"] if examples else None
+        if weights and (encoding := self.channel.encode(number, call.model, weights, ("encoded", number), examples, reported(numbers), call.up)):
+            return [encoding]
         update, told = self._completed(Update(number, weights, examples, Slots.of(self.slot), reported(numbers), branch, self.scores))
-        update = self._outgoing(update)
+        update = self.channel.outgoing(update)
         after = self._go_on(now)
         if self.late == "drop" and after and (self.newest, self.branch) != (number, branch):
             return [Measure("updates", 1, "late"), *after]  # the round is closed or called anew, so the update would not count
@@ -289,7 +297,8 @@ class Trainer(Machine):
             send = Send(sender, update, latest=True, once=True)
         else:
             send = Send(sender, update, keep=keep, newest=self._queue_length(number))
-        return [*(() if self._repeatable else (Save(self._label(number)),)), send, *told, *measure_loss(numbers), *after]
+        checkpoint = [] if self._repeatable else [Save(self._label(number))]
+        return [*checkpoint, send, *told, *self.channel.measures(numbers), *after]
 
     def _queue_length(self, number: int) -> int:
         """Record that the update of this round leaves, and return its `Send.newest`."""
@@ -299,10 +308,6 @@ class Trainer(Machine):
     def _completed(self, update: Update) -> tuple[Update, list[Command]]:
         """The update with what a method adds to it, and the messages that follow it."""
         return update, []
-
-    def _outgoing(self, update: Update) -> Update:
-        """What the server gets of an uncompressed update or of an evaluation."""
-        return update
 
     def _label(self, number: int) -> int:
         """The label of the checkpoint after a round's training."""
@@ -315,80 +320,19 @@ class Trainer(Machine):
 
     def _is_frugal(self, model: Ref) -> bool:
         """Whether the trainer lets go of the model once it is loaded, and of the update once it has arrived (ADR 65)."""
-        return isinstance(model, Blob) and is_large(model.size) and self._repeatable and self.compressed is None and self.ops is UNSET
+        return isinstance(model, Blob) and is_large(model.size) and self._repeatable and not self.channel.keeps_model and self.ops is UNSET
 
     def _failed(self, what: str, why: str, now: float) -> list[Command]:
         assert self.doing is not None
         number, sender = self.doing.round.number, self.doing.sender
         trouble = Send(sender, NoUpdate(number, Slots.of(self.slot), f"{_OPS.get(what, what)} failed: {why}"), latest=True)
         self.newest = number - 1  # another call of this round tries again
-        return [Cancel(("trained", number)), *([Cancel(("encoded", number))] if self.compressed else []), trouble, *self._go_on(now)]
+        return [Cancel(("trained", number)), *self.channel.cancel(number), trouble, *self._go_on(now)]
 
     def _go_on(self, now: float) -> list[Command]:
         """Begin the next round, if one waits."""
         call, self.doing, self.next, self.since = self.next, None, None, now
         return [] if call is None else self._begin(call)
-
-    # -- the messages of a compressed channel ------------------------------------------
-
-    def _follow(self, channel: CompressedClientChannel, event: Event, now: float) -> list[Command]:
-        match event:
-            case Started():
-                return [first(("first",), ",".join(self.plan.layers))]
-            case Ran(("first" | "followed" as what, *_)):
-                channel.fetched(event)
-                return self._fetch() if what == "followed" or channel.blocked else []
-            case Failed(("first",)):  # the trainer asks for a whole model instead
-                channel.started = True
-                return self._fetch() if channel.blocked else []
-            case Failed(("followed", _), why) if self.doing is not None:
-                return self._fetch() if channel.failed(self.doing.round.model) else self._failed("followed", why, now)
-            case Rewound() | Joined(Peer(role="server")):  # a question or its answer may be lost
-                channel.asked = 0
-                return self._fetch() if channel.blocked else []
-            case Delivered(sender, CodedCall() as call):
-                channel.hear(call.model, call.receipt or call.receipts, now)
-                channel.calls += 1
-                if call.again or not channel.asked < call.number <= channel.asked + CHANGES:
-                    channel.asked = 0
-                if channel.blocked and (call.number >= self.newest or self.renewed):
-                    return self._begin(Called(sender, call))
-                return self._called(Called(sender, call))
-            case Delivered(_, CatchUp() as answer):
-                channel.hear(answer.model, answer.receipt)
-                channel.asked = 0
-                return self._caught_up(channel, answer, now) if channel.blocked else []
-            case Ran(("encoded", number)):
-                return self._encoded(channel.encoded(int(number), event, now), now)
-        return []
-
-    def _fetch(self) -> list[Command]:
-        """Go on with a coded call: answer it as before, or work on its model, or make that, or ask for it and for the last update's receipt."""
-        doing, channel = self.doing, self.compressed
-        assert doing is not None
-        assert channel is not None
-        assert isinstance(doing.round, CodedCall)
-        call, channel.blocked = doing.round, False
-        if sent := channel.repeat(call.number, call.model):
-            return [Send(doing.sender, self._message(sent)), *self._go_on(self.since)]
-        ready = channel.started and (channel.residual.informed or not call.train)
-        if ready and (way := channel.fetch(call.model, ("followed", call.number))) is not None:
-            return [way] if isinstance(way, Run) else self._work(doing, way)
-        channel.blocked, digest = True, call.model.digest
-        question: list[Command] = []
-        if channel.started and not channel.asked:
-            channel.asked, holds = call.number, digest if channel.follower.reaches(digest) else channel.follower.digest
-            question = [Send(doing.sender, Behind(holds, channel.calls, digest), latest=True)]
-        return question if self.next is None else [*question, *self._go_on(self.since)]
-
-    def _caught_up(self, channel: CompressedClientChannel, answer: CatchUp, now: float) -> list[Command]:
-        assert self.doing is not None
-        assert isinstance(self.doing.round, CodedCall)
-        digest = self.doing.round.model.digest
-        if answer.calls != channel.calls or answer.model.digest == digest or channel.follower.reaches(digest):
-            return self._fetch()
-        channel.blocked, self.newest = False, self.newest - 1  # the server has left the model of this call
-        return self._go_on(now)
 
     def _encoded(self, sent: SentUpdate, now: float) -> list[Command]:
         """The residual is durable before its update leaves. An update that can count no more only returns to the residual."""
@@ -396,7 +340,7 @@ class Trainer(Machine):
         sent.rating, late = self.scores, sent.verdict == "returned" and self.next is not None
         told = Measure("updates", 1, "late") if late else Send(self.doing.sender, self._message(sent), newest=self._queue_length(sent.round))
         after = self._go_on(now)
-        return [Save(self._label(sent.round)), told, *measure_loss(sent.numbers), *after]
+        return [Save(self._label(sent.round)), told, *self.channel.measures(sent.numbers), *after]
 
     def _message(self, sent: SentUpdate) -> CodedUpdate:
         slots, branch = Slots.of(self.slot), branch_at(sent.base)

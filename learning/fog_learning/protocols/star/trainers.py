@@ -7,12 +7,13 @@ from collections.abc import Iterable
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Cast, Command, Numbers, Peer, Send
+from fog_common.runtime.machine import Command, Numbers, Peer
 from fog_common.wire.control.slots import Slots
 from fog_learning.protocols.rounds.granting import Granting
 from fog_learning.protocols.rounds.sampling import ClientSampler, Showing
 from fog_learning.protocols.rounds.slow_members import Resting
 from fog_learning.protocols.star.messages import RoundCall, Update
+from fog_learning.protocols.star.server_channel import Channel
 
 
 class Newcomers(Struct):
@@ -91,7 +92,7 @@ class Trainers(Struct):
     def is_chosen(self, slot: int, number: int) -> bool:
         return not self.holds_out(slot) and (number not in self.chosen or Slots.in_bits(slot, self.chosen[number]))
 
-    def open(self, call: RoundCall, oldest: int) -> list[Command]:
+    def open(self, call: RoundCall, channel: Channel, oldest: int) -> list[Command]:
         """Call the trainers of a round; all of them if it only rates the result. oldest: the first round whose updates may still come.
 
         A cast reaches every node, so each trainer gets a message of its own if some are not chosen, or rest.
@@ -103,22 +104,25 @@ class Trainers(Struct):
             self.resting.wake(self.live)
         if not call.train or (self.sampler is None and not self.resting.among(self.live)):
             self.sample = None
-            return [Cast("trainer", call, latest=True)]
+            return self._call_all(call, channel)
         if self.sampler is None:
             self.sample = {}
-            return self._call(None, call) or self.wake(call)
+            return self._call(None, call, channel) or self.wake(call, channel)
         self.sample, self.showings = {}, {} if self.sampler.rules.rule.listens else UNSET
         self.sampler.open(call.number)
         if not self.sampler.rules.grants:
-            return self._call(self.sampler.chosen, call) or self.widen(call)
+            return self._call(self.sampler.chosen, call, channel) or self.widen(call, channel)
         self.granting, self.chosen[call.number] = self.granting or Granting(), b""
         self.granting.open(oldest)
         return [self.granting.ask(call.number, self.sampler.chosen or Slots())]
 
-    def granted(self, call: RoundCall, numbers: Numbers) -> list[Command]:
+    def _call_all(self, call: RoundCall, channel: Channel) -> list[Command]:
+        return channel.call_all(self.live, call)
+
+    def granted(self, call: RoundCall, channel: Channel, numbers: Numbers) -> list[Command]:
         """Call the trainers that may send. numbers: of the op `grant`."""
         assert self.granting is not UNSET
-        return self._call(Slots.from_bits(self.chosen[call.number]) | self.granting.answered(call.number, numbers), call)
+        return self._call(Slots.from_bits(self.chosen[call.number]) | self.granting.answered(call.number, numbers), call, channel)
 
     def garbles(self, slot: int, number: int, open_round: int) -> bool:
         """Whether the link has garbled this update, which has just come."""
@@ -131,22 +135,22 @@ class Trainers(Struct):
         """Whether the link is the reason why the open round has no update. stuck: a called trainer cannot train."""
         return self.granting is not UNSET and self.sample is not None and (self.granting.spoilt or (self.granting.denied and not stuck))
 
-    def widen(self, call: RoundCall) -> list[Command]:
+    def widen(self, call: RoundCall, channel: Channel) -> list[Command]:
         """Call more trainers to the open round; [] if there are none."""
-        return self._choose_more(call) or self.wake(call)
+        return self._choose_more(call, channel) or self.wake(call, channel)
 
-    def wake(self, call: RoundCall) -> list[Command]:
+    def wake(self, call: RoundCall, channel: Channel) -> list[Command]:
         """Call the resting trainers to the open round; [] if there are none."""
         woken = {task: self.live[task] for task in self.resting.wake(self.left_out)}
         if self.sample is not None:
             self.sample |= woken
-        return [Send(task, self.call_for(slot, call), latest=True) for task, slot in woken.items()]
+        return [channel.call(task, slot, self.call_for(slot, call)) for task, slot in woken.items()]
 
-    def _choose_more(self, call: RoundCall) -> list[Command]:
+    def _choose_more(self, call: RoundCall, channel: Channel) -> list[Command]:
         if self.sampler is None or self.sample is None:
             return []
         if self.granting is UNSET:
-            return self._call(self.sampler.chosen, call) if self.sampler.widen() else []
+            return self._call(self.sampler.chosen, call, channel) if self.sampler.widen() else []
         if self.granting.denied or self.left_out or not (others := self._uncalled()):
             return []
         self.sampler.gains = {}
@@ -175,7 +179,7 @@ class Trainers(Struct):
     def _uncalled(self) -> Slots:
         return Slots.of(*(slot for task, slot in self.live.items() if task not in self.called))
 
-    def _call(self, chosen: Slots | None, call: RoundCall) -> list[Command]:
+    def _call(self, chosen: Slots | None, call: RoundCall, channel: Channel) -> list[Command]:
         """Take over the sampler's choice, and call the trainers that are new in it."""
         before = self.called
         if chosen is None:
@@ -184,4 +188,4 @@ class Trainers(Struct):
             self.chosen[call.number] = chosen.bits()
         tasks = self.resting.select(task for task, slot in self.live.items() if self.is_chosen(slot, call.number))
         self.sample = None if chosen is None and not self.resting.among(self.live) else {task: self.live[task] for task in tasks}
-        return [Send(task, self.call_for(slot, call), latest=True) for task, slot in self.called.items() if task not in before]
+        return [channel.call(task, slot, self.call_for(slot, call)) for task, slot in self.called.items() if task not in before]

@@ -7,10 +7,12 @@ from typing import Final
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Cancel, Command, Event, Handle, OpNumbers, Ref, Run, Started, Tag
+from fog_common.runtime.machine import Cancel, Command, Handle, OpNumbers, Ref, Run, Started, Tag
 from fog_learning.protocols.star.messages import Update
 from fog_learning.protocols.star.server import Server
-from fog_learning.protocols.star.trainer import Called, Trainer
+from fog_learning.protocols.star.server_channel import ServerEvent
+from fog_learning.protocols.star.trainer import Trainer
+from fog_learning.protocols.star.trainer_channel import Called
 
 
 class ConsensusServer(Server, kw_only=True):
@@ -27,7 +29,7 @@ class ConsensusServer(Server, kw_only=True):
         """What an update must be like."""
         return {"rows": self.rows, **({"regression": 1} if self.regression else {})}
 
-    def _step(self, event: Event, now: float) -> list[Command]:
+    def _step(self, event: ServerEvent, now: float) -> list[Command]:
         if not isinstance(event, Started):
             return super()._step(event, now)
         self._meet(event.roster)

@@ -7,12 +7,14 @@ from typing import Final
 from msgspec import field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Cast, Command, Event, Finish, Numbers, OpNumbers, Peer, Ran, Ref, RoundRecord, Run, RunOn, Save, Send, Started
+from fog_common.runtime.machine import Command, Finish, Numbers, OpNumbers, Peer, Ran, Ref, RoundRecord, Run, RunOn, Save, Started
 from fog_common.wire.control.pair_matrix import MOST_PAIRED
 from fog_learning.core.evaluation_sums import weighted_mean
 from fog_learning.protocols.star.messages import RoundCall, Update
 from fog_learning.protocols.star.server import Server
-from fog_learning.protocols.star.trainer import Called, Trainer
+from fog_learning.protocols.star.server_channel import Channel, ServerEvent
+from fog_learning.protocols.star.trainer import Trainer
+from fog_learning.protocols.star.trainer_channel import Called, TrainerEvent
 from fog_learning.protocols.star.trainers import Trainers
 from fog_learning.research.fmtl.plan import MultiTaskPlan
 
@@ -28,7 +30,7 @@ class SubproblemSolver(Trainer, kw_only=True):
     def own_model(self, shared: Ref | None) -> Run | None:
         return None if self.call is None else Run("called_model", {"weights": self.call}, ())
 
-    def _step(self, event: Event, now: float) -> list[Command]:
+    def _step(self, event: TrainerEvent, now: float) -> list[Command]:
         if self.work_s is not None and isinstance(event, Ran) and event.tag[0] == "trained" and event.seconds > 0:
             fitting = int(event.numbers["steps"] * self.work_s / event.seconds)
             self.plan = replace(self.plan, local_steps=max(1, min(self.most_steps, fitting)))
@@ -57,11 +59,8 @@ class OwnCalls(Trainers):
     def call_for(self, slot: int, call: RoundCall) -> RoundCall:
         return replace(call, weights=self.calls.get(slot, call.weights))
 
-    def open(self, call: RoundCall, oldest: int) -> list[Command]:
-        commands = super().open(call, oldest)
-        if not any(isinstance(command, Cast) for command in commands):
-            return commands
-        return [Send(task, self.call_for(slot, call), latest=True) for task, slot in self.live.items()]
+    def _call_all(self, call: RoundCall, channel: Channel) -> list[Command]:
+        return [channel.call(task, slot, self.call_for(slot, call)) for task, slot in self.live.items()]
 
 
 class MultiTaskServer(Server, kw_only=True):
@@ -91,7 +90,7 @@ class MultiTaskServer(Server, kw_only=True):
     def note(self) -> str:
         return "; ".join(part for part in (super().note(), SURPLUS if self.surplus else "") if part)
 
-    def _step(self, event: Event, now: float) -> list[Command]:
+    def _step(self, event: ServerEvent, now: float) -> list[Command]:
         match event:
             case Started(roster):
                 self._meet(roster)
@@ -130,8 +129,8 @@ class MultiTaskServer(Server, kw_only=True):
         slots = []
         for answer in self._good():
             assert answer.weights is not None
-            slots.append(slot := answer.slots.members[0])
-            refs[f"add{slot}"], numbers[f"n{slot}"] = answer.weights, answer.examples
+            slots.append(answer.slot)
+            refs[f"add{answer.slot}"], numbers[f"n{answer.slot}"] = answer.weights, answer.examples
         if self.clips:
             numbers["clip"] = self.rules.clip or 0.0
         return [RunOn("take_sums", refs, ("weights", self.round), numbers, argument=tuple(slots))]

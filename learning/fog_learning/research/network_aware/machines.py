@@ -16,9 +16,10 @@ from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
 from fog_learning.protocols.offload.movement.messages import Portions
 from fog_learning.protocols.offload.movement.row_queue import RowQueue
 from fog_learning.protocols.rounds.slow_members import Resting
-from fog_learning.protocols.star.messages import CodedCall, CodedUpdate, RoundCall, Update
+from fog_learning.protocols.star.messages import AnyCall, CodedUpdate, RoundCall, Update
 from fog_learning.protocols.star.server import Counted, Server
-from fog_learning.protocols.star.trainer import Called, Trainer
+from fog_learning.protocols.star.trainer import Trainer
+from fog_learning.protocols.star.trainer_channel import Called
 
 SUMS: Final = 12
 """Numbers that trainers may add to those of a round, beside the flows of their rows."""
@@ -73,10 +74,10 @@ class OffloadingTrainer(Trainer, kw_only=True):
     def step(self, event: Event, now: float) -> list[Command]:
         return [*self.queue.step(event, 2 * self.newest - 1), *super().step(event, now)]
 
-    def _is_anew(self, call: RoundCall | CodedCall) -> bool:
+    def _is_anew(self, call: AnyCall) -> bool:
         return super()._is_anew(call) or self.queue.was_lost(call.lost)
 
-    def _train(self, call: RoundCall | CodedCall, inputs: dict[str, Ref]) -> list[Command]:
+    def _train(self, call: AnyCall, inputs: dict[str, Ref]) -> list[Command]:
         return self.queue.train(call.number, inputs["weights"], call.lost, ("trained", call.number))
 
     def _completed(self, update: Update) -> tuple[Update, list[Command]]:
@@ -93,30 +94,25 @@ class OffloadingTrainer(Trainer, kw_only=True):
     # -- with compression --------------------------------------------------------------
     # The rows of an update that did not count may be trained on again, here or at their owner. So such an update must not return to the residual.
 
-    def _discard(self, number: int) -> None:
-        if self.compressed is not None:
-            self.compressed.residual.discard(number)
-
     def _begin(self, call: Called) -> list[Command]:
         number, lost = call.round.number, call.round.lost.get(self.slot)
         if self.carried and number in self.carried and lost is not None and self.carried[number][0] < lost.era:
-            self._discard(number)  # the server would refuse the same update again
+            self.channel.discard(number)  # the server would refuse the same update again
         return super()._begin(call)
 
     def _work(self, call: Called, model: Ref) -> list[Command]:
-        self._discard(call.round.number)
+        self.channel.discard(call.round.number)
         return super()._work(call, model)
 
     def _trained(self, refs: dict[str, Ref], numbers: Numbers, now: float) -> list[Command]:
-        self._discard(self.queue.number)  # a receipt may have come during the training
+        self.channel.discard(self.queue.number)  # a receipt may have come during the training
         return super()._trained(refs, numbers, now)
 
     def _encoded(self, sent: SentUpdate, now: float) -> list[Command]:
-        assert self.compressed is not None
         used, told = self.queue.trained(sent.examples)
         sent.numbers = {**sent.numbers, **self.queue.spent}
         carried = {**(self.carried or {}), sent.round: (self.queue.era, used)}
-        self.carried = {each.round: carried[each.round] for each in self.compressed.residual.sent}
+        self.carried = {number: carried[number] for number in self.channel.remembered()}
         return [*super()._encoded(sent, now), *told]
 
     def _message(self, sent: SentUpdate) -> CodedUpdate:
@@ -130,5 +126,5 @@ def summed(answers: Iterable[Counted]) -> Numbers:
     every = list(answers)
     names = sorted({name for answer in every for name in answer.numbers if not name.startswith(FLOW)} - {"loss"})[:SUMS]
     sums = {name: sum(value for answer in every if credible(value := answer.numbers.get(name, 0.0), 0.0)) for name in names}
-    flows = (flow for answer in every for flow in flows_of(answer.slots.members[0], answer.numbers).items())
+    flows = (flow for answer in every for flow in flows_of(answer.slot, answer.numbers).items())
     return sums | largest((name, rows) for name, rows in flows if credible(rows, 0.0))

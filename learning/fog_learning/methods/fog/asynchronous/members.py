@@ -12,11 +12,11 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Cancel, Command, Delivered, Event, Failed, Joined, Peer, Ran, Rewound, Run, Save, Send, Started, Tag
 from fog_common.wire.control.slots import Slots
-from fog_learning.compression.channel import CompressedClientChannel
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fog.aggregator import Aggregator
 from fog_learning.methods.fog.asynchronous.messages import ClusterEmpty, ClusterUpdate
 from fog_learning.methods.fog.trainer import Leaf
+from fog_learning.protocols.buffered.channel import CompressedTrainerEnd
 from fog_learning.protocols.buffered.evaluation import MOST_OPEN, TrainerEvaluations
 from fog_learning.protocols.buffered.messages import SERVER, CodedTurnCall, EvaluationCall, TurnCall, TurnUpdate
 from fog_learning.protocols.buffered.trainer import BufferTrainer
@@ -54,7 +54,7 @@ class Uplink(Struct):
     def of(cls, job: JobFile, peer: Peer) -> Uplink:
         """The trainer's slot only seeds its codec, and its steps are never taken."""
         slot = peer.slot if peer.slot >= 0 else zlib.crc32(peer.task.encode())
-        if (channel := CompressedClientChannel.of(job, slot)) and peer.slot < 0:
+        if (channel := CompressedTrainerEnd.of(job, slot)) and peer.slot < 0:
             channel.started = job.learner is not UNSET  # a head cannot run the Learner, so it asks the root for the first model
         return cls(peer.task, BufferTrainer(slot, 0, compressed=channel))
 

@@ -34,12 +34,12 @@ from fog_common.runtime.machine import (
 )
 from fog_common.runtime.ref_traversal import refs_in
 from fog_common.wire.control.slots import Slots
-from fog_learning.compression.channel import CompressedClientChannel
 from fog_learning.compression.error_feedback import Residual
 from fog_learning.compression.follower import Follower
 from fog_learning.compression.messages import Delivery, Receipt
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.participation import lot
+from fog_learning.protocols.buffered.channel import CompressedTrainerEnd
 from fog_learning.protocols.buffered.evaluation import MOST_OPEN, TrainerEvaluations
 from fog_learning.protocols.buffered.messages import (
     MOST_BASES,
@@ -233,7 +233,7 @@ def test_a_trainer_that_cannot_follow_the_coded_changes_gets_the_whole_model_onc
     behind = Delivered("trainer-1", TurnBehind(1))
     (answer,) = server.step(behind, 0.0)
     assert isinstance(answer, Send) and answer.message.model.whole == MODEL and server.step(behind, 0.0) == []
-    trainer = BufferTrainer(1, 5, compressed=CompressedClientChannel(1, Scheme("ternary", 0.1), 0, Follower(), Residual()))
+    trainer = BufferTrainer(1, 5, compressed=CompressedTrainerEnd(1, Scheme("ternary", 0.1), 0, Follower(), Residual()))
     (drawing,) = trainer.step(Delivered("server", replace(answer.message, model=Delivery(7))), 0.0)
     assert isinstance(drawing, Run)
     assert trainer.step(Ran(drawing.tag, {"reference": MODEL}, {"digest": 8, "bytes": 100}), 0.0) == [Send("server", behind.message, latest=True)]
@@ -243,7 +243,7 @@ def test_a_trainer_that_cannot_follow_the_coded_changes_gets_the_whole_model_onc
 
 
 def test_a_trainer_whose_last_two_updates_were_too_stale_offers_its_residual_without_training():
-    trainer = BufferTrainer(1, 5, compressed=CompressedClientChannel(1, Scheme("ternary", 0.1), 0, Follower(), Residual()))
+    trainer = BufferTrainer(1, 5, compressed=CompressedTrainerEnd(1, Scheme("ternary", 0.1), 0, Follower(), Residual()))
     outputs: dict[str, Ref] = {name: Handle(name) for name in ("reference", "weights", "coded", "rest")}
     numbers = {"digest": 7.0, "bytes": 100.0, "examples": 10.0, "loss": 0.5, "left": 1.0}
     trained = []
