@@ -1,4 +1,4 @@
-"""Parts of the descriptor of a method that compresses: the ops, the estimated bytes, and the checks of the section `compression`.
+"""Parts of the descriptor of a method that compresses: the ops and the estimated bytes. `features/compression.py` has the checks.
 
 | op               | inputs                                           | numbers in                          | outputs                   | numbers out         |
 |------------------|--------------------------------------------------|-------------------------------------|---------------------------|---------------------|
@@ -18,16 +18,13 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from msgspec import UNSET
-from msgspec.structs import replace
 
 from fog_common.compat.deprecation import old_names
-from fog_common.errors import ConfigError
 from fog_learning.core.costs.codec_sizes import LOCAL_SHARE, payload_bytes
 from fog_learning.core.costs.demands import value_bytes
 from fog_learning.core.op_table import rows
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.compression_scheme import Scheme
-from fog_learning.job.ineffective_keys import refuse_idle
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec, is_own
 
@@ -60,63 +57,6 @@ def link_bytes(job: JobFile, spec: ModelSpec, updates: int, layers: Sequence[str
         own = up.amount * (LOCAL_SHARE if up.codec == "tcs" else 1.0)
         down = Scheme("union", 1 - (1 - up.amount + own) * (1 - own) ** max(1, updates))
     return float(payload_bytes(up, shapes, value_bytes(job))), float(payload_bytes(down, shapes, value_bytes(job)))
-
-
-def checked_auto(job: JobFile) -> JobFile:
-    """The job with the first rung in place of `auto`, for the checks of any other codec. ConfigError names the key at fault."""
-    section = job.compression
-    if section is None or "auto" not in (section.up, section.down):
-        return job
-    if section.up != "auto":
-        raise ConfigError("compression.down: auto follows the choice for the updates; set up: auto, or name a codec")
-    if section.down in ("union", "sign"):
-        raise ConfigError(f"compression.down: {section.down} fits only one kind of update, and up: auto chooses several; remove the key")
-    if not section.feedback:
-        raise ConfigError("compression.feedback: up: auto chooses codecs that need error feedback; remove the key")
-    if section.down_scheme is None and job.evaluation.where == "federated":
-        raise ConfigError("evaluation.where: with up: auto nodes hold different models; use central, or name a codec for compression.down")
-    return replace(job, compression=replace(section, up="none", down=None if section.down == "auto" else section.down))
-
-
-def check_compression(job: JobFile) -> None:
-    """ConfigError for keys that do not work together, in any method whose root averages coded updates."""
-    section = job.compression
-    if section is None:
-        return
-    up, down, rule = section.up_scheme, section.down_scheme, job.averaging.rule
-    if up is None or down is None:
-        raise ConfigError(
-            f"compression.{'up' if up is None else 'down'}: this method cannot choose a codec for each link; name a codec, e.g. {{ternary: 0.01}}"
-        )
-    if not up.dense and rule not in ("mean", "each", "clipped"):
-        raise ConfigError(
-            f"compression.up: {rule} compares updates value by value, which {up.codec} does not preserve; use none, float16 or quantize"
-        )
-    if up.stochastic and up.amount < 4 and section.feedback:
-        raise ConfigError("compression.up: stochastic rounding below 4 bits makes the residual grow; set rounding: nearest, or feedback: false")
-    if down.stochastic and down.amount < 4:
-        raise ConfigError("compression.down: stochastic rounding below 4 bits makes the model's error grow; set down: {quantize: BITS}")
-    if up.codec == "tcs" and job.stragglers.late == "accept":
-        raise ConfigError("stragglers.late: an update by tcs can be read only in its own round; set late: drop, or up: {ternary: FRACTION}")
-    if up.codec == "tcs" and down.codec == "none":
-        raise ConfigError("compression.down: tcs takes its positions from the last compressed change; set down: union")
-    if down.codec == "union" and (up.codec not in ("topk", "ternary", "tcs")):
-        raise ConfigError(f"compression.down: union needs sparse updates (topk, ternary, tcs), these are {up.codec}; name another codec")
-    _check_sign(job, up, down)
-
-
-def _check_sign(job: JobFile, up: Scheme, down: Scheme) -> None:
-    assert job.compression is not None
-    if up.codec != "sign":
-        refuse_idle(job.compression, "compression", ("step",), f"only up: sign reads it, this is {up.codec}")
-        if down.codec == "sign":
-            raise ConfigError("compression.down: sign is the result of a vote and needs up: sign; for one bit per value, use {quantize: 1}")
-    elif down.codec != "sign":
-        raise ConfigError(f"compression.down: the result of a vote has one bit per value, this is {down.codec}; remove the key")
-    elif job.averaging.rule != "mean":
-        raise ConfigError(f"aggregation: up: sign has its own rule, the majority, in place of {job.averaging.rule}; remove the key")
-    elif job.stragglers.late == "accept":
-        raise ConfigError("stragglers.late: up: sign counts the votes of one round; set late: drop")
 
 
 if not TYPE_CHECKING:

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from fog_common.compat.deprecation import old_names
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
-from fog_learning.compression.descriptor import checked_auto
 from fog_learning.core.method import LOSS, RATING, Method, Role
 from fog_learning.core.round_settings import StarSettings
+from fog_learning.features.compression import check_compression
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.buffered.descriptor import with_asynchronous
 from fog_learning.protocols.evaluator import descriptor as evaluator
@@ -37,7 +37,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
 
 
 def check(job: JobFile, plan: Struct) -> None:
-    compression.check_compression(checked_auto(job))
+    check_compression(job)
     star.check(job, plan)
     sharing.check_sharing(job)
 
@@ -63,12 +63,8 @@ SYNCHRONOUS = Method(
     own_to="nodes",  # `layers` has promised since 0.1.0 that the other blocks do not leave
     demands=demands,
     traffic=traffic,
-    autoencoders=True,
-    side_heads=True,
-    learners=True,
-    strategies=True,
     summed="train",
-)
+).with_inferred_support()
 SECURE = secure_variant(SYNCHRONOUS)
 PLAIN = with_asynchronous(SYNCHRONOUS)
 METHOD = replace(PLAIN, variant=lambda job: SECURE if job.privacy.secure else PLAIN.variant(job))

@@ -28,14 +28,13 @@ from functools import partial
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
 from fog_learning.core.method import Method, Role, ledger_of
 from fog_learning.core.op import Op
 from fog_learning.core.op_table import rows
 from fog_learning.core.round_settings import OptimizerSettings, StarSettings
-from fog_learning.job.ineffective_keys import refuse_idle
+from fog_learning.features.asynchrony import check_asynchronous_star
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.buffered import costs
 from fog_learning.protocols.buffered.channel import CompressedServerEnd, CompressedTrainerEnd
@@ -60,7 +59,7 @@ from fog_learning.protocols.rounds import first_weights
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.star.trainer import AVERAGING, UNDONE, Trainer
-from fog_learning.strategies.commands import ServerStrategy, check_strategy
+from fog_learning.strategies.commands import ServerStrategy
 
 
 def with_asynchronous(method: Method, *ops: Op) -> Method:
@@ -142,49 +141,5 @@ def server(job: JobFile, plan: Struct, peer: Peer) -> BufferServer:
 
 def check(synchronous: Method, job: JobFile, plan: Struct) -> None:
     """ConfigError for keys that asynchronous rounds cannot honour."""
-    _refuse_synchronous(job)
-    check_buffer(job, plan)
+    check_asynchronous_star(job, plan)
     synchronous.check(job, plan)
-
-
-def check_buffer(job: JobFile, plan: Struct) -> None:
-    """The part of `check` that holds for every buffered server, whatever its trainers are."""
-    assert job.rounds is not None
-    assert isinstance(plan, OptimizerSettings)
-    _refuse_codecs(job)
-    compression.check_compression(job)
-    check_strategy(job, plan)
-    size, rules, nodes = job.rounds.buffer, job.averaging, job.nodes.count or len(job.nodes.select.names)
-    if size == 1 and job.rounds.server_lr * plan.server_lr >= 1 and job.strategy is UNSET:
-        raise ConfigError(
-            "rounds.server_lr: with buffer: 1, full steps of stale updates make the model oscillate; set server_lr: 0.5 or less, or a larger buffer"
-        )
-    if nodes and size > nodes - job.held_out:
-        raise ConfigError(
-            f"rounds.buffer: {size} updates of different nodes in a round, but the job has {nodes - job.held_out} nodes that train; lower it"
-        )
-    if size < (least := rules.least if rules.rule in ("mean", "each") or rules.clip else max(3, rules.least)):
-        raise ConfigError(f"rounds.buffer: {rules.rule} compares at least {least} updates, got {size}; raise it, or set aggregation: mean")
-
-
-def _refuse_synchronous(job: JobFile) -> None:
-    mode = "with `rounds: {mode: async}`"
-    refuse_idle(job.stragglers, "stragglers", ("late", "mad_factor", "grace_s"), f"{mode} rounds.buffer and rounds.max_staleness decide this")
-    refuse_idle(job.data, "data", ("shared",), f"{mode} sharing rows is not implemented")
-    if job.train.lr_schedule is not None:
-        raise ConfigError("train.schedule: in asynchronous rounds a node counts how often it has trained, not the rounds of the job; remove the key")
-    if job.participation is not None and job.participation.rule.weighs:
-        raise ConfigError(
-            f"participation.by: {job.participation.by} divides each update by its node's chance to be in the round, and {mode} that chance "
-            "depends on the nodes' speeds and is unknown; choose random, fair or fast"
-        )
-
-
-def _refuse_codecs(job: JobFile) -> None:
-    mode = "with `rounds: {mode: async}`"
-    if job.compression is not None:
-        for key, scheme in (("up", job.compression.up_scheme), ("down", job.compression.down_scheme)):
-            if scheme is None or scheme.codec in ("sign", "tcs"):
-                raise ConfigError(
-                    f"compression.{key}: {mode} there is no common round, which auto, sign and tcs need; name another codec, e.g. {{ternary: 0.01}}"
-                )

@@ -47,6 +47,7 @@ from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.method import ModelFacts, OwnKind, Role, ledger_of
 from fog_learning.core.op_table import rows
 from fog_learning.core.round_settings import StarSettings
+from fog_learning.features.strategy import check_server_step
 from fog_learning.features.train_options import idle_in_one_step
 from fog_learning.job.ineffective_keys import Idle
 from fog_learning.job.sections import JobFile
@@ -66,7 +67,6 @@ from fog_learning.protocols.star.server_channel import CompressedServerEnd
 from fog_learning.protocols.star.trainer import Trainer, TrainerOps
 from fog_learning.protocols.star.trainer_channel import CompressedTrainerEnd
 from fog_learning.protocols.star.trainers import Newcomers, Trainers
-from fog_learning.strategies.commands import check_strategy
 
 MESSAGES: Final = (RoundCall, Update, NoUpdate, *evaluator.MESSAGES)
 CODED_MESSAGES: Final = (CodedCall, CodedUpdate, Behind, CatchUp)
@@ -130,7 +130,7 @@ def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, StarSettings)
     if plan.layers and job.evaluation.where == "central":
         raise ConfigError("method.layers gives each node a personalised model: evaluation.where must be federated or none, got central")
-    check_strategy(job, plan)
+    check_server_step(job, plan)
 
 
 def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_learning.compression import descriptor as compression
-from fog_learning.compression.descriptor import checked_auto
 from fog_learning.core.method import LOSS, RATING, Method, Role
 from fog_learning.core.round_settings import StarSettings
+from fog_learning.features.compression import check_compression
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.star import descriptor as star
 from fog_learning.protocols.star.demands import demands
@@ -25,7 +25,7 @@ def check(job: JobFile, plan: Struct) -> None:
             f"evaluation.where: with method {job.method['name']} each node has a personalised model, which only it can evaluate; set `evaluation: "
             "{where: federated}`, or none"
         )
-    compression.check_compression(checked_auto(job))
+    check_compression(job)
     star.check(job, plan)
 
 
