@@ -221,7 +221,7 @@ class WorkerCore:
         self.host, self._prepared, self._refusals = host, prepared, ()
         self._rows = {row.name: row for row in method_of(prepared.job).ops}
         self._take_warnings()
-        self._effects.append(Connect(tuple(hosting.inbox(host, setup.fleet))))
+        self._effects.append(Connect(tuple(topics.inbox_filters(setup.fleet, setup.site, setup.node, host.me.kind))))
         self._place(now, host)
 
     def on_request(self, now: float, ticket: int, message: Any) -> None:
@@ -440,7 +440,8 @@ class WorkerCore:
             self._effects.append(Trace(f"error {self._faults} of this worker, in {where}", error))
 
     def _listen(self, host: Host, casts: tuple[tuple[str, str], ...]) -> None:
-        wanted = tuple(hosting.casts(host, self.setup.fleet, casts))
+        fleet, me = self.setup.fleet, host.me
+        wanted = tuple(filter_ for role, sender in casts for filter_ in topics.cast_filters(fleet, me.site, host.job, role, me.kind, sender))
         if gone := tuple(filter_ for filter_ in self._listening if filter_ not in wanted):
             self._effects.append(Unsubscribe(gone))
             self._denied = tuple(filter_ for filter_ in self._denied if filter_ not in gone)

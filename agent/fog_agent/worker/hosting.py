@@ -179,18 +179,6 @@ def preflight(job: JobFile, backend: Backend, roles: Collection[str] | None = No
     return problems
 
 
-def inbox(host: Host, fleet: str) -> list[str]:
-    """Filters of the host's inbox."""
-    me = host.me
-    return topics.inbox_filters(fleet, me.site, me.node, me.kind)
-
-
-def casts(host: Host, fleet: str, wanted: tuple[tuple[str, str], ...]) -> list[str]:
-    """Filters of these casts of the host's job: (role to which they go, node that publishes them; '' = any node)."""
-    me = host.me
-    return [filter_ for role, sender in wanted for filter_ in topics.cast_filters(fleet, me.site, host.job, role, me.kind, sender)]
-
-
 def plane_of(route: topics.Route, host: Host, tier: str) -> str:
     """The plane of a received frame; between sites it is `up` if the sender's tier is not above this node's."""
     if route.plane in {"d2d", "cast"}:

@@ -22,6 +22,9 @@ from fog_common.buffers import MOST_BYTES, allocate, is_large
 from fog_common.errors import TooLarge, WireError
 
 ITEM_BYTES: Final = {"F64": 8, "F32": 4, "F16": 2, "BF16": 2, "I64": 8, "I32": 4, "I16": 2, "I8": 1, "U64": 8, "U32": 4, "U16": 2, "U8": 1, "BOOL": 1}
+MAX_HEADER_BYTES: Final = 4_000_000
+MAX_TENSORS: Final = 65_536
+MAX_DIMENSIONS: Final = 16
 METADATA: Final = "__metadata__"
 _LENGTH = struct.Struct("<Q")
 _ALIGN = 8
@@ -29,15 +32,6 @@ _REMEMBERED_BYTES = 32 << 10
 """Longest header whose check is remembered: every update of a model has the same one."""
 
 Buffer = bytes | bytearray | memoryview
-
-
-class TensorLimits(Struct, frozen=True, kw_only=True):
-    """What unpack() takes."""
-
-    max_bytes: int = MOST_BYTES
-    max_header_bytes: int = 4_000_000
-    max_tensors: int = 65_536
-    max_dimensions: int = 16
 
 
 class Tensor(NamedTuple):
@@ -102,33 +96,38 @@ def _head(entries: Iterable[tuple[str, str, Iterable[int]]], metadata: dict[str,
         sizes.append(size_bytes(dtype, shape))
         header[name] = {"dtype": dtype, "shape": shape, "data_offsets": [end, end + sizes[-1]]}
         end += sizes[-1]
+    return _encoded(header), sizes
+
+
+def _encoded(header: dict[str, Any]) -> bytes:
+    """The header behind its length, padded so that the buffers are aligned."""
     text = msgspec.json.encode(header)
     text += b" " * (-len(text) % _ALIGN)
-    return _LENGTH.pack(len(text)) + text, sizes
+    return _LENGTH.pack(len(text)) + text
 
 
-def unpack(buffer: Buffer, limits: TensorLimits = TensorLimits()) -> list[Tensor]:
+def unpack(buffer: Buffer) -> list[Tensor]:
     """The tensors of a blob, as views into it, ordered by their place in it. WireError (TooLarge) for whatever is not right:
     header length, JSON, dtype, shape times item size against the offsets, gaps, overlaps, names that come twice."""
     view = _bytes(buffer)
-    text = _header_text(view, limits)
+    text = _header_text(view)
     data = view[_LENGTH.size + len(text) :]
-    places = (_places if len(text) <= _REMEMBERED_BYTES else _places.__wrapped__)(text, len(data), limits)
+    places = (_places if len(text) <= _REMEMBERED_BYTES else _places.__wrapped__)(text, len(data))
     return [Tensor(name, dtype, shape, data[place]) for name, dtype, shape, place in places]
 
 
 @lru_cache(maxsize=16)
-def _places(text: bytes, data_bytes: int, limits: TensorLimits) -> tuple[tuple[str, str, tuple[int, ...], slice], ...]:
+def _places(text: bytes, data_bytes: int) -> tuple[tuple[str, str, tuple[int, ...], slice], ...]:
     """(name, dtype, shape, place) of the tensors of a header with so many bytes behind it."""
-    header = _decoded(text, limits)
+    header = _decoded(text)
     entries: list[tuple[int, int, str, _Entry]] = []
     _metadata(header)
     for name, value in header.items():
         if name == METADATA:
             continue
         entry = _entry(name, value)
-        if len(entry.shape) > limits.max_dimensions:
-            raise TooLarge(len(entry.shape), limits.max_dimensions, f"number of dimensions of tensor {name[:40]!r}", unit="")
+        if len(entry.shape) > MAX_DIMENSIONS:
+            raise TooLarge(len(entry.shape), MAX_DIMENSIONS, f"number of dimensions of tensor {name[:40]!r}", unit="")
         first, last = entry.data_offsets
         if first < 0 or last < first or last > data_bytes:
             raise WireError(f"tensor {name[:40]!r} lies at {first}..{last} of {data_bytes} B", "offsets")
@@ -162,34 +161,28 @@ def _bytes(buffer: Buffer) -> memoryview:
     return view.cast("B") if view.nbytes else memoryview(b"")
 
 
-def _header(view: memoryview, limits: TensorLimits) -> tuple[dict[str, Any], int]:
-    """(the decoded header, where the buffers begin)."""
-    text = _header_text(view, limits)
-    return _decoded(text, limits), _LENGTH.size + len(text)
-
-
-def _header_text(view: memoryview, limits: TensorLimits) -> bytes:
-    if len(view) > limits.max_bytes:
-        raise TooLarge(len(view), limits.max_bytes, "tensor blob")
+def _header_text(view: memoryview) -> bytes:
+    if len(view) > MOST_BYTES:
+        raise TooLarge(len(view), MOST_BYTES, "tensor blob")
     if len(view) < _LENGTH.size:
         raise WireError(f"{len(view)} B are no tensor blob: the header's length alone has 8 B", "truncated")
     (length,) = _LENGTH.unpack_from(view)
-    if length > limits.max_header_bytes:
-        raise TooLarge(length, limits.max_header_bytes, "tensor header")
+    if length > MAX_HEADER_BYTES:
+        raise TooLarge(length, MAX_HEADER_BYTES, "tensor header")
     if length > len(view) - _LENGTH.size:
         raise WireError(f"tensor header of {length} B in a blob of {len(view)} B", "truncated")
     return bytes(view[_LENGTH.size : _LENGTH.size + length])
 
 
-def _decoded(text: bytes, limits: TensorLimits) -> dict[str, Any]:
+def _decoded(text: bytes) -> dict[str, Any]:
     try:
         header = json.loads(str(text, "utf-8", "replace"), object_pairs_hook=_pairs)
     except (ValueError, RecursionError) as error:
         raise WireError(f"tensor header: {error}") from None
     if not isinstance(header, dict):
         raise WireError("tensor header is not a JSON object")
-    if len(header) > limits.max_tensors:
-        raise TooLarge(len(header), limits.max_tensors, "number of tensors", unit="")
+    if len(header) > MAX_TENSORS:
+        raise TooLarge(len(header), MAX_TENSORS, "number of tensors", unit="")
     return header
 
 
@@ -217,12 +210,11 @@ def _entry(name: str, value: Any) -> _Entry:
 
 def metadata(buffer: Buffer) -> dict[str, str]:
     """The metadata of a blob. WireError as of unpack()."""
-    return _metadata(_header(_bytes(buffer), TensorLimits())[0])
+    return _metadata(_decoded(_header_text(_bytes(buffer))))
 
 
 def labelled(buffer: Buffer, metadata: dict[str, str]) -> tuple[bytes, memoryview]:
     """(header, buffers) of the same tensors with other metadata; written one after the other they are a file. WireError as of unpack()."""
-    header, start = _header(_bytes(buffer), TensorLimits())
-    text = msgspec.json.encode({**header, METADATA: metadata})
-    text += b" " * (-len(text) % _ALIGN)
-    return _LENGTH.pack(len(text)) + text, _bytes(buffer)[start:]
+    view = _bytes(buffer)
+    text = _header_text(view)
+    return _encoded({**_decoded(text), METADATA: metadata}), view[_LENGTH.size + len(text) :]

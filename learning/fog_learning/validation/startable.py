@@ -10,9 +10,9 @@ from typing import Final
 
 from msgspec import UNSET, Struct
 
+from fog_common.buffers import MOST_BYTES
 from fog_common.config import suggest
 from fog_common.errors import ConfigError
-from fog_common.wire.tensors import TensorLimits
 from fog_learning.core.costs.demands import value_bytes
 from fog_learning.core.method import Method, ModelFacts
 from fog_learning.core.registry import plan_of
@@ -24,7 +24,7 @@ from fog_learning.job.sections import GivenScale, JobFile
 from fog_learning.models import ModelSpec, is_own, nominal_spec, resolve_model
 from fog_learning.models.groups import job_of
 
-MOST_MODEL_BYTES: Final = TensorLimits().max_bytes
+MOST_MODEL_BYTES: Final = MOST_BYTES
 
 
 def check_startable(job: JobFile) -> None:

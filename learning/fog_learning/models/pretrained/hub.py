@@ -11,9 +11,9 @@ from typing import Any, Final
 import yaml
 from msgspec import UNSET, UnsetType
 
+from fog_common.buffers import MOST_BYTES
 from fog_common.errors import ConfigError, FogError
 from fog_common.wire.api.models import MAX_PROVENANCE_LENGTH, Provenance
-from fog_common.wire.tensors import TensorLimits
 
 WEIGHTS: Final = "model.safetensors"
 INDEX: Final = f"{WEIGHTS}.index.json"
@@ -91,7 +91,7 @@ class Checkpoint:
         return ConfigError(f"{self._source} has no {WEIGHTS}; choose a model with weights in that format")
 
     def _check_size(self, size: int) -> None:
-        if size > (most := TensorLimits().max_bytes):
+        if size > (most := MOST_BYTES):
             raise ConfigError(f"the weights of {self._source} are beyond the limit of {most >> 30} GiB; choose a smaller model")
 
     def _size(self, name: str) -> int | None:

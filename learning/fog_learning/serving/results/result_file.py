@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common import config
-from fog_common.buffers import content_digest, map_file
+from fog_common.buffers import MOST_BYTES, content_digest, map_file
 from fog_common.compat.formats import check_json_format
 from fog_common.errors import ConfigError, WireError
 from fog_common.ids import is_id
@@ -124,7 +124,7 @@ def check_replaceable(path: Path) -> None:
 
 def mapped(path: Path) -> memoryview:
     """Map a file into memory, so that looking at its header reads no weights. Raises OSError if it cannot be opened, or is too large."""
-    check_size(path, tensors.TensorLimits().max_bytes)
+    check_size(path, MOST_BYTES)
     with path.open("rb") as file:
         return map_file(file)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from fog_common.buffers import map_file, pieces
+from fog_common.buffers import MOST_BYTES, map_file, pieces
 from fog_common.compat.formats import FormatError
 from fog_common.errors import ConfigError, FogError
 from fog_common.system.bounded_reads import check_size
@@ -65,7 +65,7 @@ def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) ->
         )
         raise ConfigError(f"model.weights {name} {where}; put the same file on every node of the job")
     try:
-        check_size(file, tensors.TensorLimits().max_bytes)
+        check_size(file, MOST_BYTES)
         with file.open("rb") as stream:
             tensors.unpack(content := map_file(stream))
         if not re.fullmatch("[0-9a-f]{64}", file.name):  # only the registry's files never change while they are mapped

@@ -140,14 +140,6 @@ def test_what_is_not_right_is_refused_with_its_reason(content: bytes, reason: st
     assert caught.value.reason == reason
 
 
-def test_limits_hold() -> None:
-    packed = tensors.pack([("a", "U8", [4], b"1234"), ("b", "U8", [4], b"1234")])
-    for limits in (tensors.TensorLimits(max_bytes=20), tensors.TensorLimits(max_header_bytes=20), tensors.TensorLimits(max_tensors=1)):
-        with pytest.raises(TooLarge):
-            tensors.unpack(packed, limits)
-    assert len(tensors.unpack(packed, tensors.TensorLimits(max_bytes=len(packed), max_tensors=2))) == 2
-
-
 @settings(max_examples=draws(300))
 @given(st.binary(max_size=200))
 def test_random_bytes_are_read_or_refused(content: bytes) -> None:
@@ -173,3 +165,15 @@ def test_a_changed_byte_is_refused_or_read_as_the_safetensors_package_reads_it(a
     except (SafetensorError, KeyError, UnicodeDecodeError):
         return  # e.g. a header that does not begin with '{', or a dtype that numpy has not
     assert {entry.name: bytes(entry.buffer) for entry in found} == {name: value.tobytes() for name, value in theirs.items()}
+
+
+@pytest.mark.parametrize("limit", ["MOST_BYTES", "MAX_HEADER_BYTES", "MAX_TENSORS"])
+def test_limits_hold(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    packed = tensors.pack([("a", "U8", [4], b"1234"), ("b", "U8", [4], b"1234")])
+    needed = {"MOST_BYTES": len(packed), "MAX_HEADER_BYTES": len(packed) - 16, "MAX_TENSORS": 2}[limit]
+    tensors._places.cache_clear()
+    monkeypatch.setattr(tensors, limit, needed - 1)
+    with pytest.raises(TooLarge):
+        tensors.unpack(packed)
+    monkeypatch.setattr(tensors, limit, needed)
+    assert len(tensors.unpack(packed)) == 2
