@@ -24,13 +24,13 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from fog_agent.shared.error_filter import ErrorFilter
 from fog_agent.shared.pipe_frames import State, WorkerSetup
 from fog_agent.shared.policy import is_private
 from fog_agent.worker import hosting
 from fog_agent.worker.checkpoint_queue import CheckpointQueue
 from fog_agent.worker.counters import UsageCounter, WorkerFigures
 from fog_agent.worker.effects import Connect, Effect, Note, Prepare, Reslot, Subscribe, Trace, Unsubscribe, Withhold
+from fog_agent.worker.error_filter import ErrorFilter
 from fog_agent.worker.hosting import Prepared
 from fog_agent.worker.table_trust import ReadKeys, TableTrust
 from fog_common.bus.base import BusEvent, Connected, Denied, Disconnected, LinkStats, Received

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from fog_agent.shared.error_filter import ErrorFilter
 from fog_agent.shared.pipe_frames import WorkerSetup
+from fog_agent.worker.error_filter import ErrorFilter
 from fog_common.bus.base import BrokerConfig
 from fog_common.disclosure import Problem
 from fog_common.identity.authority import Authority
