@@ -91,8 +91,8 @@ class Checkpoint:
         return ConfigError(f"{self._source} has no {WEIGHTS}; choose a model with weights in that format")
 
     def _check_size(self, size: int) -> None:
-        if size > (most := MOST_BYTES):
-            raise ConfigError(f"the weights of {self._source} are beyond the limit of {most >> 30} GiB; choose a smaller model")
+        if size > MOST_BYTES:
+            raise ConfigError(f"the weights of {self._source} are beyond the limit of {MOST_BYTES >> 30} GiB; choose a smaller model")
 
     def _size(self, name: str) -> int | None:
         """Ask the hub once, where a download would try again and again. None without such a file."""
