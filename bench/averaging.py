@@ -14,7 +14,7 @@ import numpy as np
 
 from fog_common.system.child_process import environment
 from fog_learning.core.arrays import Arrays
-from fog_learning.training.backends.plain import PlainBackend
+from fog_learning.training.backends.numpy import PlainBackend
 from fog_learning.validation.job_reader import job_from
 
 SIZES: Final = (1_000_000, 4_000_000, 16_000_000)

@@ -20,7 +20,7 @@ from PIL import Image
 
 from fog_common.wire.api.states import ENDED, FINISHED
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.following import brief
+from foglearn.job_polling import brief
 from foglearn.submission import submit
 
 

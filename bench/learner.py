@@ -23,7 +23,7 @@ from fog_common.wire.api.states import ENDED
 from fogctl.jobfile import read_spec
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from foglearn.following import brief
+from foglearn.job_polling import brief
 from foglearn.projects import ship
 
 BARS: Final[dict[str, tuple[str, float, str]]] = {

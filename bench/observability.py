@@ -35,7 +35,7 @@ from fog_coordinator.core import Core
 from fog_coordinator.shell.metrics_page import Look, LookAsked, Scrapes
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from foglearn.following import whole_status
+from foglearn.job_polling import whole_status
 
 BARS: Final[dict[str, tuple[str, float, str]]] = {
     "scrape_s": ("at most", 0.3, "scrape of 1 000 nodes x 20 series, over HTTP"),

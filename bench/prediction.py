@@ -29,7 +29,7 @@ from fog_learning.validation.job_reader import load_job
 from fogctl.show.output import Output, write
 from fogctl.watching import follow
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.following import checked_end
+from foglearn.job_polling import checked_end
 
 EXAMPLES: Final = Path(__file__).parents[1] / "examples"
 BAR: Final = 0.3

@@ -20,7 +20,7 @@ from fog_common.wire.api.states import ENDED, FINISHED
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.following import brief
+from foglearn.job_polling import brief
 from foglearn.jobs import Job
 from foglearn.submission import submit
 

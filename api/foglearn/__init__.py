@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from fog_learning.training.metrics import Count as Count
     from fog_learning.training.metrics import class_counts as class_counts
     from fog_learning.training.torch_learner.learner import TorchLearner as TorchLearner
-    from foglearn.bundled import write_examples as write_examples
+    from foglearn.bundled_files import write_examples as write_examples
     from foglearn.connection import Fleet as Fleet
     from foglearn.connection import connect as connect
     from foglearn.connection import local_fleet as local_fleet
@@ -78,7 +78,7 @@ _HOMES: Final = {
     "fog_learning.training.metrics": ("Count", "class_counts"),
     "fog_learning.training.local_loop": ("SupervisedLearner",),
     "fog_learning.training.torch_learner.learner": ("TorchLearner",),
-    "foglearn.bundled": ("write_examples",),
+    "foglearn.bundled_files": ("write_examples",),
     "foglearn.connection": ("Fleet", "connect", "local_fleet"),
     "foglearn.jobs": ("Job",),
     "foglearn.prediction": ("Prediction",),

@@ -26,7 +26,7 @@ from fog_learning.core.registry import METHODS
 from foglearn import submission
 from foglearn.client import Client
 from foglearn.data_stats import WAIT_S, data_stats
-from foglearn.following import brief
+from foglearn.job_polling import brief
 from foglearn.jobfile import JobSource, checked_spec
 from foglearn.jobs import Job
 from foglearn.registry import Registry

@@ -20,7 +20,7 @@ from fog_learning.job.export import EXPORT, export_file
 from fog_learning.job.sections import job_spec
 from fog_learning.models import needs_node
 from fog_learning.validation.job_reader import job_from
-from foglearn.following import brief, poll
+from foglearn.job_polling import brief, poll
 
 if TYPE_CHECKING:
     from foglearn.client import Client

@@ -7,8 +7,8 @@ from typing import Literal, Self
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.requests import CancelJob, PauseJob, ResumeJob, StopJob
 from foglearn.client import Client
-from foglearn.following import brief, checked_end, follow, until_answering, until_ended, with_rounds
 from foglearn.history import Progress, Record, Reporter, records
+from foglearn.job_polling import brief, checked_end, follow, until_answering, until_ended, with_rounds
 from foglearn.result import Result, download_result
 
 

@@ -6,7 +6,7 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 from fog_common.errors import ConfigError
-from foglearn.bundled import docs_folder
+from foglearn.bundled_files import docs_folder
 
 SECTIONS: Final = (".", "tutorials", "how-to", "methods", "reference", "results", "design")
 

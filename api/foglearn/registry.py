@@ -33,7 +33,7 @@ from fog_common.wire.serving.deployment import Export, Precision
 from foglearn.client import Client
 from foglearn.declaration import Declaration
 from foglearn.files import check_upload, download, upload
-from foglearn.following import poll
+from foglearn.job_polling import poll
 from foglearn.keys import read_key
 from foglearn.result import check_folder, described, write_whole
 

@@ -32,8 +32,8 @@ from fog_sim.links import fleet
 from fog_sim.local import NODES, fleet_for, hand_in, run_on
 from fog_sim.shape import load_shape, shape_for
 from fog_sim.world import Simulation
-from foglearn.following import checked_end, whole_status
 from foglearn.history import Progress, Record, Reporter, records
+from foglearn.job_polling import checked_end, whole_status
 from foglearn.jobfile import JobSource, checked_spec, refuse_registered, without_labels
 from foglearn.pretrained import with_base
 from foglearn.result import Result
@@ -170,7 +170,7 @@ def run_simulation(
     parent = None
     of_parent: dict[str, Any] = {}
     if "retrain" in spec:
-        from fog_sim.parent import Parent  # needs numpy, whose absence `_check_packages` explains
+        from fog_sim.parent_version import Parent  # needs numpy, whose absence `_check_packages` explains
 
         parent = Parent.find(spec["retrain"]["model"])
         spec["retrain"] = {**spec["retrain"], "model": parent.name}

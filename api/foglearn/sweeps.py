@@ -32,7 +32,7 @@ from fog_sim.runs.pool import ExecutorPool, RunPool
 from fog_sim.runs.runner import Runner
 from fog_sim.runs.store import PACKAGES, RunStore, cache_folder, source_digest
 from foglearn import submission
-from foglearn.following import insist, poll
+from foglearn.job_polling import insist, poll
 from foglearn.jobfile import JobSource, checked_spec, plain
 from foglearn.projects import project_files
 from foglearn.settings import settings

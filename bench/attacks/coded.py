@@ -10,7 +10,7 @@ import numpy as np
 
 from bench.attacks.mutation import flipped
 from fog_lab.campaigns.chaos import CODED, JOB
-from fog_lab.campaigns.vectors import BUFFER, VectorBook
+from fog_lab.campaigns.oracles.vectors import BUFFER, VectorBook
 from fog_learning.core.arrays import CODE, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.job.compression_scheme import Scheme

@@ -11,7 +11,7 @@ from bench.attacks.corpus import Corpus, as_sender
 from bench.attacks.mutation import mutated
 from fog_lab.campaigns.chaos import SLOW, STAR
 from fog_sim.costs import Costs, nominal_costs
-from fog_sim.lane import Port
+from fog_sim.interfaces import Port
 from fog_sim.network import Connection
 from fog_sim.world import Simulation
 

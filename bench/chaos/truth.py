@@ -12,7 +12,7 @@ from typing import Any
 from blake3 import blake3
 
 from fog_common.runtime.machine import RoundRecord
-from fog_lab.campaigns.oracles import unlike_one_process
+from fog_lab.campaigns.oracles.base import unlike_one_process
 from fog_learning.validation.job_reader import job_from
 from fog_sim.local import run_local
 from fog_sim.standins.integers import SIZE, StandinBackend, Value, examples, gain

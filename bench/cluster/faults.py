@@ -20,7 +20,7 @@ import foglearn
 from bench.cluster.engines import wait_until
 from bench.cluster.fleet import ClusterFleet, StandbyFleet
 from fog_common.errors import Unreachable
-from foglearn.following import brief, whole_status
+from foglearn.job_polling import brief, whole_status
 
 T = TypeVar("T")
 FAULTS: Final = ("broker node", "leader killed", "leader frozen", "database", "store")

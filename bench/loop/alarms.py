@@ -12,7 +12,7 @@ from fog_learning.job.drift_settings import Drift
 from fog_learning.serving.drift_statistics import DriftDetector, features_of
 from foglearn.demo.retraining_loop import ShiftScenario, capturing, demo_data, shifted
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.following import brief
+from foglearn.job_polling import brief
 
 REFERENCES: Final = 20
 WINDOWS: Final = 50

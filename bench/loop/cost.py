@@ -19,7 +19,7 @@ import psutil
 from bench.serving.clients import http_loop, posted
 from bench.serving.served import IMAGES, IN_FLIGHT, Served
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.following import brief
+from foglearn.job_polling import brief
 
 TURNS: Final = 30
 TURN_S: Final = 2.0

@@ -21,7 +21,7 @@ from fog_common.wire.api.requests import ListJobs, ListModels, ReadJob, ReadLoop
 from fog_common.wire.api.retraining import UNDER_WAY
 from foglearn.demo.retraining_loop import LABELS, ShiftScenario, capturing, demo_data
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from foglearn.following import insist
+from foglearn.job_polling import insist
 
 VICTIMS: Final = ("coordinator", "broker", "agent", "workers", "root")
 SHIFTS: Final = ((1, 0), (0, 1), (-1, 0))

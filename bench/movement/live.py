@@ -22,7 +22,7 @@ from fogctl.show.output import aligned
 from foglearn.client import Client
 from foglearn.demo.unequal_fleet import WORDS, UnequalFleet
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.following import checked_end, until_ended, whole_status
+from foglearn.job_polling import checked_end, until_ended, whole_status
 
 NODES: Final = 4
 TRIES: Final = 3

@@ -20,8 +20,8 @@ from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.messages import InferTensor, packed_bytes
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.following import until_answering
 from foglearn.inference import InferenceClient
+from foglearn.job_polling import until_answering
 from foglearn.registry import Registry, push_model
 from foglearn.submission import serving_job, submit
 

@@ -27,7 +27,7 @@ from fog_learning.serving.inference.onnx_sessions import runtime_session
 from foglearn.client import Client
 from foglearn.files import upload
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.following import poll, until_answering
+from foglearn.job_polling import poll, until_answering
 
 SHAPE: Final = (1, 28, 28)
 IN_FLIGHT: Final = 16

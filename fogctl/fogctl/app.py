@@ -14,8 +14,7 @@ import typer
 from fog_common.cli import standard_streams
 from fog_common.cli.help_text import ProgramGroup
 from fog_common.compat.version import version
-from fogctl.show.output import Output
-from fogctl.verbs import (
+from fogctl.commands import (
     audit,
     broker,
     data,
@@ -30,7 +29,7 @@ from fogctl.verbs import (
     logs,
     loop,
     methods,
-    models,
+    model_zoo,
     new,
     nodes,
     plan,
@@ -44,6 +43,7 @@ from fogctl.verbs import (
     ui,
     validate,
 )
+from fogctl.show.output import Output
 
 app = typer.Typer(
     name="fogctl",
@@ -63,7 +63,7 @@ app.add_typer(data.app, name="data")
 app.add_typer(devices.app, name="device")
 app.add_typer(methods.app, name="methods")
 app.add_typer(registry.app, name="model")
-app.add_typer(models.app, name="models")
+app.add_typer(model_zoo.app, name="models")
 enroll.register(app)
 new.register(app)
 examples.register(app)
@@ -82,7 +82,7 @@ ui.register(app)
 audit.register(app)
 doctor.register(app)
 app.add_typer(broker.app, name="broker")
-for _optional in ("fogctl.verbs.demo", "fogctl.verbs.sim", "fogctl.verbs.sweep", "fogctl.verbs.paper"):
+for _optional in ("fogctl.commands.demo", "fogctl.commands.sim", "fogctl.commands.sweep", "fogctl.commands.paper"):
     if find_spec(_optional) is not None:
         import_module(_optional).register(app)
 

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from fog_common.wire.api.jobs import JobStatus
 from fogctl.show.output import Output
 from fogctl.show.watch import Watch
-from foglearn import following
+from foglearn import job_polling
 
 
 def follow(
-    client: following.Asks,
+    client: job_polling.Asks,
     job: str,
     out: Output,
     *,
@@ -22,11 +22,11 @@ def follow(
     clock: Callable[[], float] = time.monotonic,
     pause: Callable[[float], None] = time.sleep,
 ) -> JobStatus:
-    """Show a job until it has ended. known: see Watch. The rest is as in `foglearn.following.follow`."""
+    """Show a job until it has ended. known: see Watch. The rest is as in `foglearn.job_polling.follow`."""
     with Watch(out, known=known) as watch:
 
         def show(status: JobStatus) -> None:
             watch.show(status)
             on_status(status)
 
-        return following.follow(client, job, show, after=watch.last_round, at_most_s=at_most_s, clock=clock, pause=pause)
+        return job_polling.follow(client, job, show, after=watch.last_round, at_most_s=at_most_s, clock=clock, pause=pause)

@@ -18,9 +18,9 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from fog_sim.kernel import Kernel, Timer
 from fog_sim.links import CellModel, LinkModel
-from fog_sim.tracks import Track
+from fog_sim.position_traces import Track
+from fog_sim.virtual_time import Kernel, Timer
 
 
 class Band:

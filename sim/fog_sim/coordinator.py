@@ -22,11 +22,11 @@ from fog_coordinator.routing.exchange import Accept, Exchange, Store, Turned, Un
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Answer, CheckModel, Erase, EraseFiles, JournalRecord, Row, ShareResult, Tell
 from fog_coordinator.state.timeouts import Rules
-from fog_sim.checker import CHECK_S, STANDIN, STANDIN_SIGNATURE, run_check
-from fog_sim.kernel import Kernel, Wakeup
-from fog_sim.lane import Port
+from fog_sim.interfaces import Port
 from fog_sim.links import WIRED
+from fog_sim.model_checker import CHECK_S, STANDIN, STANDIN_SIGNATURE, run_check
 from fog_sim.network import Connection, SimBroker
+from fog_sim.virtual_time import Kernel, Wakeup
 
 USER: Final = "operator"
 

@@ -129,7 +129,7 @@ def _real_backend(
         return open_backend("exports", job, slots, roster_size, allow_models=allow_models), nominal_costs(job, 0)
     if job.learner is not UNSET:
         return learner_backend(job, slots, roster_size, allow_models, weights, try_export)
-    from fog_sim.exact import ExactBackend
+    from fog_sim.exact_consensus import ExactBackend
 
     backend = ExactBackend(
         job, slots, roster_size, device="cpu", threads=1, evaluates=True, allow_models=allow_models, weights=weights, inherited=inherited

@@ -26,7 +26,7 @@ from fog_learning.core.backend import Backend
 from fog_learning.core.registry import method_of, own_terms
 from fog_learning.job.sections import Budgets, JobFile, job_spec
 from fog_sim.costs import OpenBackend, torch_backend
-from fog_sim.direct import DirectTasks
+from fog_sim.direct_calls import DirectTasks
 from fog_sim.links import PRESETS
 from fog_sim.shape import NodePlace, shape_for
 from fog_sim.world import Simulation

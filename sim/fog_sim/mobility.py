@@ -12,7 +12,7 @@ from fog_common.wire.facts import Link
 from fog_common.wire.text import listed, printable
 from fog_sim.cell import Terminal
 from fog_sim.links import LinkModel, MobilityModel
-from fog_sim.tracks import Track, load_tracks
+from fog_sim.position_traces import Track, load_tracks
 
 FOREVER_S: Final = 86_400.0
 SENSE_S: Final = 0.1

@@ -20,9 +20,9 @@ from fog_common.energy.model import Parts
 from fog_common.ids import CLOUD_SITE
 from fog_common.wire.topics import ALL_SITES, BULK
 from fog_sim.faults import KEEPALIVE_S, SLOW_LATENCY_S, SLOW_RATE_BYTES_S
-from fog_sim.kernel import Action, Kernel
-from fog_sim.lane import Lane, Port
+from fog_sim.interfaces import Lane, Port
 from fog_sim.mobility import Mobility
+from fog_sim.virtual_time import Action, Kernel
 
 
 class FilterTable:

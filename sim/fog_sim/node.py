@@ -32,10 +32,10 @@ from fog_common.wire.facts import Link
 from fog_learning.serving.inference.messages import InferReply, InferRequest
 from fog_sim.disk import SimDisk
 from fog_sim.faults import KEEPALIVE_S
-from fog_sim.kernel import Wakeup
-from fog_sim.lane import Port
+from fog_sim.interfaces import Port
 from fog_sim.links import NodeModel
 from fog_sim.network import Connection
+from fog_sim.virtual_time import Wakeup
 from fog_sim.worker import FULL, SimWorker, World
 
 COUNTERS: Final = {use: joules("modelled", use) for use in USES}

@@ -37,12 +37,12 @@ from fog_learning.job.sections import JobFile
 from fog_learning.serving.inference.messages import InferReply, InferRequest
 from fog_sim.costs import Costs
 from fog_sim.disk import SimDisk
-from fog_sim.kernel import Kernel, Wakeup
-from fog_sim.lane import Port
+from fog_sim.interfaces import Port
 from fog_sim.links import NodeModel
 from fog_sim.mobility import SENSE_S
 from fog_sim.network import Connection, SimBroker
 from fog_sim.radio.station import BaseStation
+from fog_sim.virtual_time import Kernel, Wakeup
 
 if TYPE_CHECKING:
     from fog_learning.privacy.guard import PrivacyGuard

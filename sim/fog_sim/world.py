@@ -31,9 +31,8 @@ from fog_sim.coordinator import SimCoordinator
 from fog_sim.costs import OpenBackend
 from fog_sim.disk import SimDisk
 from fog_sim.faults import Fault, Schedule
-from fog_sim.garbage import rare_collections
-from fog_sim.kernel import Kernel
-from fog_sim.lane import Lane, Port
+from fog_sim.garbage_collector import rare_collections
+from fog_sim.interfaces import Lane, Port
 from fog_sim.links import WIRED, CellModel, Fleet, LinkModel, NodeModel, Station
 from fog_sim.mobility import Mobility
 from fog_sim.network import SimBroker
@@ -42,6 +41,7 @@ from fog_sim.radio.modes import asking
 from fog_sim.radio.report import RadioReport, radio_report
 from fog_sim.radio.station import BaseStation
 from fog_sim.shape import NodePlace, uniform
+from fog_sim.virtual_time import Kernel
 from fog_sim.worker import SharedBackend, all_slots
 
 NO_NODE: Final = {"kill_coordinator", "restart_broker", "cut_site", "clock_ahead", "clock_behind", "join", "pause"}
@@ -70,7 +70,7 @@ class Simulation:
     ) -> None:
         """nodes: their number, or the place of each; cloud-1 is always added. backend: opens the op backend of a job. trace: gets the event
         log as JSON lines. tiers: (tier, site) of each node, if nodes is a number. rules: of the coordinator.
-        sealed: all have identities (fog_sim.keys); the processor time of sealing is not modelled."""
+        sealed: all have identities (fog_sim.identities); the processor time of sealing is not modelled."""
         self.kernel = Kernel()
         self.fleet = "sim"
         self.links = fleet
@@ -149,7 +149,7 @@ class Simulation:
     def _keys(self, name: str, kind: HolderKind) -> Keys | None:
         if not self._sealed:
             return None
-        from fog_sim.keys import SimKeys
+        from fog_sim.identities import SimKeys
 
         return SimKeys(name, kind, self.seed)
 

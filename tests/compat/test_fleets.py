@@ -37,7 +37,7 @@ from fog_learning.validation.job_reader import job_from
 from fogctl import app
 from foglearn.files import fetch_into
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.following import until_answering, whole_status
+from foglearn.job_polling import until_answering, whole_status
 from support.broker import needs
 from support.postgresql import postgresql_url
 from support.recordings import ENDED, KILLED, Recording, difference, distance, lost, models_of, still_used

@@ -32,7 +32,7 @@ from fog_coordinator.shell.results import Results
 from fog_coordinator.state.effects import Answer
 from fog_learning.core import model_card_v1
 from fog_learning.data.base import stratified_split
-from fog_learning.data.version1 import measured_inputs
+from fog_learning.data.inputs_v1 import measured_inputs
 from fog_learning.models import resolve_model
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.results.loaded import LoadedModel

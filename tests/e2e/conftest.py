@@ -16,7 +16,7 @@ from fog_lab.testbed.tls_fleet import TlsFleet
 from foglearn.client import Client
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.following import whole_status
+from foglearn.job_polling import whole_status
 from support.broker import needs
 
 PATIENCE_S = 60.0

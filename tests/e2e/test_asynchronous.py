@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from e2e.conftest import Fleet
-from fog_lab.campaigns.buffered import miscounted
+from fog_lab.campaigns.oracles.buffered import miscounted
 from fog_learning.validation.job_reader import job_from
 from fog_sim.replay import replay
 from fog_sim.standins.integers import StandinBackend
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE
-from foglearn.following import whole_status
+from foglearn.job_polling import whole_status
 from foglearn.result import fetch
 
 pytestmark = pytest.mark.slow

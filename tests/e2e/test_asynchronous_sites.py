@@ -10,7 +10,7 @@ import pytest
 
 from e2e.conftest import Fleet
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.following import whole_status
+from foglearn.job_polling import whole_status
 from support.broker import needs
 
 pytestmark = pytest.mark.slow

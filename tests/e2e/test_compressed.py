@@ -9,7 +9,7 @@ import pytest
 from e2e.conftest import PATIENCE_S, Fleet
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import CLOUD_NODE
-from foglearn.following import whole_status
+from foglearn.job_polling import whole_status
 from support.broker import needs
 
 

@@ -16,7 +16,7 @@ from fog_common.bus.mqtt import MqttBus
 from fog_common.config import read
 from fog_common.telemetry.metrics import METRICS, SERVING
 from fog_common.wire import topics
-from fogctl.verbs.demo import DIGITS
+from fogctl.commands.demo import DIGITS
 from foglearn.fleet.broker import find_mosquitto
 from support.broker import Inbox, needs
 from support.panels import DEPLOY, Asked, load, metric_names, queries

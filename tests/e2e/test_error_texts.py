@@ -8,7 +8,7 @@ from fog_common.errors import Refused
 from fog_common.wire.api.requests import ReadJob, ReadNode, ReadWorkerLog, SubmitJob
 from fog_common.wire.api.states import ENDED
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.following import poll
+from foglearn.job_polling import poll
 from support.broker import needs
 from support.taps import tapped
 

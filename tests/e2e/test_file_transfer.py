@@ -13,7 +13,7 @@ from fog_common.wire.api.requests import ReadJob, ReadModel, SubmitJob
 from fogctl import app
 from foglearn.demo.bad_network import Proxy
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.following import until_answering
+from foglearn.job_polling import until_answering
 from support.dense import dense
 from support.serving import serving_job
 

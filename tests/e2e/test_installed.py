@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from fog_common.compat.version import VERSION
-from foglearn.bundled import bundled_files
+from foglearn.bundled_files import bundled_files
 from support.broker import needs
 from support.paths import ROOT
 

@@ -11,10 +11,10 @@ import pytest
 
 from e2e.conftest import Fleet
 from fog_common.wire.api.json_form import shown
-from fog_lab.campaigns.oracles import unlike_one_process
+from fog_lab.campaigns.oracles.base import unlike_one_process
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE
-from foglearn.following import whole_status
+from foglearn.job_polling import whole_status
 
 SLOTS = range(3)
 Status = dict[str, Any]

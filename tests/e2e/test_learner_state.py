@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from e2e.conftest import Fleet
-from fog_lab.campaigns import chaos, traced
+from fog_lab.campaigns import chaos
+from fog_lab.campaigns.oracles import traced_learner
 from foglearn.client import Client
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import CLOUD_NODE
@@ -27,7 +28,7 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
     with Fleet(tmp_path, 2, broker="mosquitto", start_agents=False, agent_options={"spawner": ""}) as running:
         running.start_agent(CLOUD_NODE)
         for node in running.agents:
-            running.start_agent(node, allow_models=[traced.__name__])
+            running.start_agent(node, allow_models=[traced_learner.__name__])
         yield running
 
 

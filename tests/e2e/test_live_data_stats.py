@@ -11,7 +11,7 @@ from e2e.conftest import Fleet
 from fog_common.wire.api.requests import ListNodes
 from foglearn import connection
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.following import poll
+from foglearn.job_polling import poll
 from support.broker import needs
 from support.data_stats import odd_fleet
 from support.taps import tapped

@@ -21,7 +21,7 @@ from foglearn.fleet import broker_folder
 from foglearn.fleet.broker import Broker, find_mosquitto
 from foglearn.fleet.broker_folder import Member
 from foglearn.fleet.local_fleet import CLOUD_NODE
-from foglearn.following import whole_status
+from foglearn.job_polling import whole_status
 from foglearn.settings import Settings, settings
 from support import cli
 from support.broker import needs

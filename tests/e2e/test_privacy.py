@@ -13,7 +13,7 @@ from fog_common.privacy.ledger import LedgerFolder, spent
 from fog_common.wire.api.requests import FetchResult, ReadJob, ReadModel, ReadNode, SubmitJob
 from fog_common.wire.api.states import ENDED
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.following import poll
+from foglearn.job_polling import poll
 from support.broker import needs
 
 JOB = {

@@ -17,8 +17,8 @@ from fog_common.wire.api.requests import ReadJob
 from fog_learning.serving.inference.messages import InferTensor
 from fogctl import app
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.following import poll
 from foglearn.inference import InferenceClient
+from foglearn.job_polling import poll
 from support.broker import needs
 from support.exported import small_result
 from support.mirror import body, fetch

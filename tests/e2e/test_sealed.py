@@ -20,8 +20,8 @@ from fog_learning.serving.export.trial_run import TrialSession
 from foglearn.client import Client
 from foglearn.files import upload
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.following import poll
 from foglearn.inference import InferenceClient
+from foglearn.job_polling import poll
 from support.broker import needs
 from support.exported import small_result
 from support.serving import serve_live

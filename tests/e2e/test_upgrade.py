@@ -18,7 +18,7 @@ from fog_common.system.ports import HOST, free_port
 from fog_common.wire.api.json_form import shown
 from fog_common.wire.api.requests import Ping, ReadJob, ReadNode
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.following import whole_status
+from foglearn.job_polling import whole_status
 from support.broker import needs
 from support.mirror import fetch
 from support.paths import ROOT

@@ -20,7 +20,7 @@ from fogctl import app
 from foglearn.client import Client
 from foglearn.files import upload
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.following import poll
+from foglearn.job_polling import poll
 from foglearn.settings import Settings
 from support.broker import needs
 from support.dense import dense

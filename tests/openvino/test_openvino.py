@@ -24,7 +24,7 @@ from fog_learning.serving.runtime.onnx_backend import OnnxBackend
 from fog_learning.validation.job_reader import job_from
 from fogctl import app
 from foglearn.fleet.broker import find_mosquitto
-from foglearn.following import poll
+from foglearn.job_polling import poll
 from support.broker import needs
 from support.exported import small_result
 from support.mirror import body, fetch

@@ -13,7 +13,7 @@ from fog_common.runtime.machine import Delivered, Event, Handle, Machine, Peer, 
 from fog_common.runtime.serving_events import Deployed, Requested, Respond
 from fog_common.wire.serving.deployment import Deployment, Export, Release
 from fog_common.wire.serving.split import Hop, NodeSplit, SegmentChain
-from fog_lab.campaigns.blocks import INPUT, StandinBlocks
+from fog_lab.campaigns.split_model import INPUT, StandinBlocks
 from fog_learning.core.backend import open_backend
 from fog_learning.serving.inference.messages import InferAnswer, InferRequest, InferTensor
 from fog_learning.validation.job_reader import job_from, resolve_method

@@ -14,7 +14,7 @@ from fog_common.wire.api.serving import ServerShown, ServingShown
 from fog_common.wire.serving.deployment import Export, Signature, TensorSpec
 from fog_learning.serving.inference.messages import InferAnswer, InferReply, InferRequest, InferTensor
 from foglearn.client import Client
-from foglearn.following import until_answering
+from foglearn.job_polling import until_answering
 from support.operated import Operated
 
 SIGNATURE = Signature((TensorSpec("input", "FP32", (-1, 4)),), (TensorSpec("output", "FP32", (-1, 3)),), classes=("a", "b", "c"))

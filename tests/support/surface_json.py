@@ -98,8 +98,8 @@ class Operator:
 
         patch.setattr(Output, "result", watched)
         patch.setattr(Session, "client", lambda *_, **__: self.client)
-        patch.setattr("foglearn.following.POLL_S", 0.0)
-        patch.setattr("fogctl.verbs.top._wait", lambda client, seconds: client.wait(6.0))
+        patch.setattr("foglearn.job_polling.POLL_S", 0.0)
+        patch.setattr("fogctl.commands.top._wait", lambda client, seconds: client.wait(6.0))
 
     def connect(self, world: Any) -> None:
         from support.terminal import SimClient
@@ -150,7 +150,7 @@ def training(operator: Operator) -> None:
     patch = operator.patch
     operator.connect(world := Operated(backend=_backend))
     world.wait(3.0)
-    patch.setattr("fogctl.verbs.logs._fetched", lambda *_: WorkerLog(job="digits", node="node-1", lines=("a line",)))
+    patch.setattr("fogctl.commands.logs._fetched", lambda *_: WorkerLog(job="digits", node="node-1", lines=("a line",)))
     patch.setattr("foglearn.result.described", lambda content, card: (content,))  # stand-in weights are no safetensors
     patch.setattr("fogctl.show.plot.draw", lambda status, out: None)
     patch.setattr("fogctl.loggers.base.require", lambda extra: None)
@@ -207,9 +207,9 @@ def certificates(operator: Operator) -> None:
     revoked = ReadRevoked.body(pem="", nodes=(), unknown=())
     operator.client = nullcontext(SimpleNamespace(ask=lambda question: revoked))
     operator.patch.setattr(
-        "fogctl.verbs.enroll.invite", lambda *_: (SimpleNamespace(tickets=[ticket], password_port=1), [SimpleNamespace(line="line")])
+        "fogctl.commands.enroll.invite", lambda *_: (SimpleNamespace(tickets=[ticket], password_port=1), [SimpleNamespace(line="line")])
     )
-    operator.patch.setattr("fogctl.verbs.broker._enterable", lambda folder: None)
+    operator.patch.setattr("fogctl.commands.broker._enterable", lambda folder: None)
     operator.type("enroll pi-1", "broker crl revoked.crl", "broker init --listen 127.0.0.1 --out broker --node pi-1 --device cam-1")
 
 
@@ -217,7 +217,7 @@ def learning(operator: Operator) -> None:
     """The commands that need torch."""
     operator.type("sim own.yaml --nodes 2 --out own", "sim plain.yaml --nodes 2 --local --out plain")
     operator.type("predict plain/plain.safetensors digit.json", "models init digits.yaml first.safetensors")
-    operator.patch.setattr("fogctl.team._policy", lambda *_: lambda seen: (0 * seen[..., 0]).astype(int))
+    operator.patch.setattr("fogctl.marl_replay._policy", lambda *_: lambda seen: (0 * seen[..., 0]).astype(int))
     operator.type("replay team.json --episodes 1 --out team.svg")
 
 
@@ -270,13 +270,13 @@ def local(operator: Operator) -> None:
     from fog_coordinator.shell import app as coordinator
     from fog_lab.papers.base import Experiment, Outcome, ResultTable, TableRow
     from fogctl import app as fogctl
-    from fogctl.verbs.doctor import Check
+    from fogctl.commands.doctor import Check
 
     patch = operator.patch
     outcome = Outcome(rows=[TableRow(row="a", column="b", paper=1.0, ours=2.0, std=0.5, unit="ms")], tables=[ResultTable("t", ["a"], [["1"]])])
     patch.setattr(Experiment, "run", lambda *_: outcome)
-    patch.setattr("fogctl.verbs.doctor.machine", lambda: [Check("python", "ok", "3")])
-    patch.setattr("fogctl.verbs.doctor.fleet", lambda _: [])
+    patch.setattr("fogctl.commands.doctor.machine", lambda: [Check("python", "ok", "3")])
+    patch.setattr("fogctl.commands.doctor.fleet", lambda _: [])
     patch.setattr("fog_agent.commands.check._broker", lambda _: "answers")
     patch.setattr("fog_coordinator.shell.migrate.is_postgresql", lambda _: True)
     patch.setattr("fog_coordinator.shell.migrate.Lease", MagicMock())

@@ -19,7 +19,7 @@ from fog_common.ids import CLOUD_SITE
 from fog_common.wire import topics
 from fog_common.wire.api.requests import Body, Question
 from fog_sim.coordinator import USER
-from fog_sim.lane import Port
+from fog_sim.interfaces import Port
 from fog_sim.links import WIRED
 from fog_sim.network import Connection
 from fog_sim.world import Simulation
@@ -106,8 +106,8 @@ class Terminal:
         monkeypatch.setattr("typer.rich_utils.MAX_WIDTH", None)
         monkeypatch.setattr(time, "localtime", time.gmtime)
         monkeypatch.setattr(Session, "client", lambda *_, **__: self.client)
-        monkeypatch.setattr("foglearn.following.POLL_S", 0.0)
-        monkeypatch.setattr("fogctl.verbs.top._wait", lambda client, seconds: client.wait(6.0))
+        monkeypatch.setattr("foglearn.job_polling.POLL_S", 0.0)
+        monkeypatch.setattr("fogctl.commands.top._wait", lambda client, seconds: client.wait(6.0))
 
     def type(self, *commands: str, pace_s: float = 0.0, code: int = 0) -> None:
         """Run commands that end with this exit code. Standard error is kept if they fail; otherwise it has only notes on progress."""

@@ -87,7 +87,7 @@ def _chosen(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
         options |= {"try_export": True, "memory_bytes": setup.memory_bytes}
         return open_backend("learner", job, *slots, roles=roles, trial=desired.inputs is None, **options)
     if desired.light and setup.backend == "torch" and find_spec("numpy") is not None:
-        from fog_learning.training.backends.plain import PlainBackend
+        from fog_learning.training.backends.numpy import PlainBackend
 
         plain = PlainBackend(job, *slots, on_unfit=_end, **options)
         if plain.knows_model or find_spec("torch") is None:

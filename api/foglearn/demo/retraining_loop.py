@@ -28,7 +28,7 @@ from fog_learning.data import Dataset, NoData, load_dataset
 from foglearn.client import Client
 from foglearn.files import fetch_into
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.following import checked_end, poll
+from foglearn.job_polling import checked_end, poll
 from foglearn.jobfile import checked_spec
 from foglearn.loops import read_loop, submit_loop
 from foglearn.submission import serving_job, start_serving, submit

@@ -157,7 +157,7 @@ def start_process(command: list[str], port: int, log: Path | None = None, name: 
 
 def _command(kind: Kind, port: int, config: str, folder: Path, listener: bool) -> list[str]:
     if kind == "embedded":
-        return [sys.executable, "-m", "foglearn.fleet.embedded", str(port)]
+        return [sys.executable, "-m", "foglearn.fleet.embedded_broker", str(port)]
     program = find_mosquitto()
     if program is None:
         raise Unreachable("mosquitto is not installed (Debian: apt-get install mosquitto); kind='embedded' needs nothing")

@@ -22,7 +22,7 @@ from fog_common.ids import COORDINATOR
 from fog_common.system.credentials import write_whole
 from fog_common.system.ports import HOST
 from fog_coordinator.shell.config import RabbitMQConfig
-from foglearn.fleet import mosquitto, rabbitmq, roster, site_folder
+from foglearn.fleet import config_edits, mosquitto, rabbitmq, site_folder
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.identities import CA_FILE, CA_KEY_FILE, Identities, check_clock
 from foglearn.fleet.mosquitto import Listeners
@@ -75,8 +75,8 @@ def members_in(folder: Path) -> list[Member]:
     """Operators, nodes and devices of earlier runs, by their files in the folder. An operator whom the coordinator's file does not admit has no role."""
     file, members = folder / COORDINATOR_FILE, []
     text = file.read_text(encoding="utf-8") if file.exists() else ""
-    roles = {str(name): role for name, role in roster.recorded(text, "operators").items()}
-    unlisted = "" if roster.is_closed(text, "operators") else "admin"
+    roles = {str(name): role for name, role in config_edits.recorded(text, "operators").items()}
+    unlisted = "" if config_edits.is_closed(text, "operators") else "admin"
     for path in sorted(folder.glob("*-*.yaml")):  # agent.yaml is that of this machine's service
         content = _content(path)
         if name := content.get("user"):
@@ -227,15 +227,15 @@ class _Users:
         return [str(self._folder / name) for name in dict.fromkeys(names) if name]
 
     def add(self, member: Member, plain: bool) -> None:
-        name, fleet = roster.word(member.name), f"fleet: {roster.word(self._fleet)}\n"
+        name, fleet = config_edits.word(member.name), f"fleet: {config_edits.word(self._fleet)}\n"
         head = {
-            "node": f"node: {name}\ntier: {member.tier}\nsite: {roster.word(member.site)}\n",
-            "device": f"device: {name}\nsite: {roster.word(member.site)}\n",
+            "node": f"node: {name}\ntier: {member.tier}\nsite: {config_edits.word(member.site)}\n",
+            "device": f"device: {name}\nsite: {config_edits.word(member.site)}\n",
             "operator": f"user: {name}\n",
         }.get(member.kind, "")
         access = self._by_password(member, plain) if plain or member.kind == "device" else self._by_certificate(member, {})
         text = head + fleet + flowing(access)
-        write_whole(self._folder / member.file, roster.begun(text) if member.kind == "coordinator" else text, secret=True)
+        write_whole(self._folder / member.file, config_edits.begun(text) if member.kind == "coordinator" else text, secret=True)
 
     def upgrade(self, member: Member) -> bool:
         """Give a member with a password a certificate in its place; False if it has one. The password holds until the plain listener closes."""
@@ -317,9 +317,9 @@ def _record(folder: Path, members: list[Member], is_new: bool) -> dict[str, dict
     file, unrecorded = folder / COORDINATOR_FILE, {}
     before = text = file.read_text(encoding="utf-8")
     for section, kinds in (("nodes", ("node", "device")), ("operators", ("operator",))):
-        closed = not is_new and roster.is_closed(text, section)
+        closed = not is_new and config_edits.is_closed(text, section)
         entries = {member.name: _entry(member) for member in members if member.kind in kinds and not (closed and member.found)}
-        text, left = roster.entered(text, section, entries)
+        text, left = config_edits.entered(text, section, entries)
         if left and not closed:  # with the section, a user outside it may do nothing any more
             left = {member.name: _entry(member) for member in [*members_in(folder), *members] if member.kind in kinds}
         if left:
@@ -332,7 +332,7 @@ def _record(folder: Path, members: list[Member], is_new: bool) -> dict[str, dict
 def _entry(member: Member) -> str:
     if member.kind == "operator":
         return member.role or "admin"
-    return f"{{tier: {member.tier}, site: {roster.word(member.site)}{', device: true' if member.kind == 'device' else ''}}}"
+    return f"{{tier: {member.tier}, site: {config_edits.word(member.site)}{', device: true' if member.kind == 'device' else ''}}}"
 
 
 def _content(path: Path) -> dict[str, Any]:

@@ -38,8 +38,8 @@ from fog_common.wire.api.requests import ListNodes
 from fog_common.wire.api.states import ONLINE
 from foglearn.client import Client
 from foglearn.fleet.broker import Broker
+from foglearn.fleet.byte_tap import Tap
 from foglearn.fleet.identities import Identities
-from foglearn.fleet.tap import Tap
 from foglearn.keys import read_key, write_new_key
 from foglearn.settings import Settings
 

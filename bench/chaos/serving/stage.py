@@ -22,7 +22,7 @@ from fog_common.wire.api.rollouts import SETTLED
 from foglearn.client import Client
 from foglearn.files import upload
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.following import poll
+from foglearn.job_polling import poll
 
 PATIENCE_S: Final = 90.0
 

@@ -14,7 +14,7 @@ from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import by_text
 from fog_learning.data.requests.served_columns import column_order
 from fogctl.show.output import listing
-from foglearn.following import server_notes
+from foglearn.job_polling import server_notes
 
 MOST_WRITTEN: Final = 64
 """Values of an input that a command line spells out."""

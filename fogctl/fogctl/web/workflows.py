@@ -26,7 +26,7 @@ from fogctl.serving_job import serving_spec
 from fogctl.web.gateway import Gateway
 from foglearn import files, submission
 from foglearn.exporting import ensure_export
-from foglearn.following import brief
+from foglearn.job_polling import brief
 
 EXPORT_S: Final = 240.0
 """Longest wait for a node's export. Browsers give a request up after five minutes."""

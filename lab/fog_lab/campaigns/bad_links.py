@@ -1,6 +1,6 @@
 """Jobs behind links that are thin, or that flap until the job ends. `python -m fog_lab.campaigns.chaos --only bad-links --schedules 100`.
 
-A model takes many frames, and on a flapping link several of its windows. What must hold (fog_lab.campaigns.link_oracles):
+A model takes many frames, and on a flapping link several of its windows. What must hold (fog_lab.campaigns.oracles.links):
 
 - progress: the job ends within a time that follows from the bytes that it needs, the link's rates and the time for which the link is on;
 - no bytes cross a link twice, beyond one frame for each broken connection;
@@ -21,8 +21,8 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from fog_lab.campaigns.inspector import Inspector, Played
-from fog_lab.campaigns.link_oracles import RepeatOracle, carried_by
-from fog_lab.campaigns.vectors import BUFFER, VectorBook
+from fog_lab.campaigns.oracles.links import RepeatOracle, carried_by
+from fog_lab.campaigns.oracles.vectors import BUFFER, VectorBook
 from fog_lab.testbed.bad_link import BadLink, Cycle, LinkSchedule
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import Backend

@@ -1,6 +1,6 @@
 """Random fault schedules in virtual time, and what must hold whatever happens. `python -m fog_lab.campaigns.chaos --schedules 5000`.
 
-Ops are exact numbers (fog_lab.campaigns.oracles), so that what is counted can be checked, and not only that something comes out:
+Ops are exact numbers (fog_lab.campaigns.oracles.base), so that what is counted can be checked, and not only that something comes out:
 
 - the final weights are those of the updates that the history names, round by round; no slot is counted twice;
 - an update that a trainer's Save has made durable is counted, where the job takes late ones, unless the job was over before it came;
@@ -21,18 +21,18 @@ Ops are exact numbers (fog_lab.campaigns.oracles), so that what is counted can b
 - a node's own state has each round at most once, and each of its trainings that counts; held-out nodes never train, and rate the result;
 - where nodes exchange outputs, a consensus is the sum that it names, and a node's model has each round once and loses none that counted;
 - the models of multi-task learning are those of the duals that the history names, and the dual objective does not fall;
-- agents that learn to act draw the same transitions by the same ids, and learn of each round once (fog_lab.campaigns.teams);
-- a cut or centralised model takes each step once, and the nodes evaluate the weights of the right round (fog_lab.campaigns.cut);
+- agents that learn to act draw the same transitions by the same ids, and learn of each round once (fog_lab.campaigns.oracles.teams);
+- a cut or centralised model takes each step once, and the nodes evaluate the weights of the right round (fog_lab.campaigns.oracles.split_training);
 - a Learner's state has each round at most once and every training that counted, its metrics reach the history, and only its roles run it;
-- secure aggregation keeps its four crash rules, and a privacy ledger has every training (fog_lab.campaigns.private);
+- secure aggregation keeps its four crash rules, and a privacy ledger has every training (fog_lab.campaigns.oracles.privacy);
 - among nodes that move, a round of a tree has the update of every trainer that was live, however the tree changes;
 - the states of the hosts and of the coordinator break none of their invariants, looked at every second.
 
 Scenarios take turns: a star that drops late updates, one with a quorum that takes them and with a second cloud node, trees over sites with
 brokers of their own, once averaged upwards and once from neighbour to neighbour; peers on a ring without a server; sources of one model; rows that move; rows that are shared;
 a star and a tree that sample their clients; asynchronous rounds; stars that compress, whose nodes also lose disks; a Learner under each protocol.
-Four of these are also paused while the journal is lost (fog_lab.campaigns.paused). A job that serves takes its turn too (fog_lab.campaigns.serving),
-and so does one whose model is split (fog_lab.campaigns.split). Jobs with larger models run behind thin and flapping links, with oracles of their own
+Four of these are also paused while the journal is lost (fog_lab.campaigns.pausing). A job that serves takes its turn too (fog_lab.campaigns.serving),
+and so does one whose model is split (fog_lab.campaigns.split_serving). Jobs with larger models run behind thin and flapping links, with oracles of their own
 (fog_lab.campaigns.bad_links).
 """
 
@@ -57,27 +57,27 @@ from fog_common import buffers
 from fog_common.config import read
 from fog_common.wire.data.consent import Circle, RowPolicies
 from fog_coordinator.state.timeouts import Rules
-from fog_lab.campaigns import bad_links, serving, split
-from fog_lab.campaigns.buffered import BufferBook, CodedBufferBook
-from fog_lab.campaigns.carried import CarryBook
-from fog_lab.campaigns.coded import CodedBook
-from fog_lab.campaigns.copies import CopyBook
-from fog_lab.campaigns.cut import StepCounter
-from fog_lab.campaigns.distilled import OutputBook
-from fog_lab.campaigns.duals import DualBook
-from fog_lab.campaigns.granted import GrantBook
+from fog_lab.campaigns import bad_links, serving, split_serving
 from fog_lab.campaigns.inspector import Inspector, Played
-from fog_lab.campaigns.learners import LearnerBook
-from fog_lab.campaigns.moving_rows import CodedRowBook, RowBook
-from fog_lab.campaigns.oracles import JointBook, RingBook, StarBook, TreeBook, Verdict
-from fog_lab.campaigns.paused import LostPause
-from fog_lab.campaigns.personal import PersonalBook, PersonalBufferBook
-from fog_lab.campaigns.private import FewEvaluate, PrivacyBook
-from fog_lab.campaigns.sampled import unlike_the_draw
-from fog_lab.campaigns.shared import SharedBook
-from fog_lab.campaigns.sites import SiteBook
-from fog_lab.campaigns.superposed import AirBook
-from fog_lab.campaigns.teams import TeamBook
+from fog_lab.campaigns.oracles.asynchronous_fog import SiteBook
+from fog_lab.campaigns.oracles.base import JointBook, RingBook, StarBook, TreeBook, Verdict
+from fog_lab.campaigns.oracles.buffered import BufferBook, CodedBufferBook
+from fog_lab.campaigns.oracles.compressed_gossip import CopyBook
+from fog_lab.campaigns.oracles.compressed_star import CodedBook
+from fog_lab.campaigns.oracles.compressed_tree import CarryBook
+from fog_lab.campaigns.oracles.distillation import OutputBook
+from fog_lab.campaigns.oracles.dual_ascent import DualBook
+from fog_lab.campaigns.oracles.granted_uplink import GrantBook
+from fog_lab.campaigns.oracles.learners import LearnerBook
+from fog_lab.campaigns.oracles.moving_rows import CodedRowBook, RowBook
+from fog_lab.campaigns.oracles.over_the_air import AirBook
+from fog_lab.campaigns.oracles.personalised import PersonalBook, PersonalBufferBook
+from fog_lab.campaigns.oracles.privacy import FewEvaluate, PrivacyBook
+from fog_lab.campaigns.oracles.sampling import unlike_the_draw
+from fog_lab.campaigns.oracles.shared_rows import SharedBook
+from fog_lab.campaigns.oracles.split_training import StepCounter
+from fog_lab.campaigns.oracles.teams import TeamBook
+from fog_lab.campaigns.pausing import LostPause
 from fog_learning.core.backend import Backend
 from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import job_from
@@ -280,7 +280,7 @@ ANY_TWO: Final = {**UNEVALUATED, "train": {"rounds": 30}, "rounds": {"mode": "as
 IN_A_TREE: Final = {**UNEVALUATED, "method": {"name": "fog", "mode": "vertical"}, "nodes": TREE["nodes"]}
 IN_BLOCKS: Final = {"method": {"name": "fog", "period": 2, **CLOSELY}, "train": {"rounds": 6}, "evaluation": {"by": "data_node", "every": 3}}
 ON_A_RING: Final = {**UNEVALUATED, "method": {"name": "gossip", "consensus": RING["method"]["consensus"]}, "train": {"rounds": 8}}
-TRACED: Final = {"strategy": {"import": "fog_lab.campaigns.traced:TracedStrategy"}}
+TRACED: Final = {"strategy": {"import": "fog_lab.campaigns.oracles.traced_learner:TracedStrategy"}}
 LEARNERS: Final = (
     LEARNER,
     replace(LEARNER, name="learner-sampled", job={**LEARNER_JOB, **TWO_A_ROUND, "evaluation": {"every": 8}, "aggregation": "median"}, fleet=LONG),
@@ -415,7 +415,7 @@ SCENARIOS: Final = (
 )
 SERVICES: Final[dict[str, tuple[Callable[[int], Schedule], Callable[..., serving.ServingRun]]]] = {
     serving.NAME: (serving.serving_schedule, serving.ServingRun),
-    split.NAME: (split.split_schedule, split.SplitRun),
+    split_serving.NAME: (split_serving.split_schedule, split_serving.SplitRun),
 }
 """Name -> (the schedule of a seed, its run), of the jobs that serve."""
 FAMILIES: Final[dict[str, tuple[Scenario | bad_links.LinkScenario, ...]]] = {

@@ -1,6 +1,6 @@
 """A job that serves under a fault schedule, while an operator rolls good and bad versions out and back. What must hold:
 
-- the book of the clients (fog_lab.campaigns.clients): right answers in time, none of a bad version, and errors only where a fault stops a node;
+- the book of the clients (fog_lab.campaigns.serving_clients): right answers in time, none of a bad version, and errors only where a fault stops a node;
 - every rollout ends; a bad version goes back; a good one is done, unless the operator aborts it, a disk fails or a worker dies twice;
 - in the end every node answers with the stable version and has no other one loaded, also one that joined late;
 - no node asks again for a part of a file that it has had, unless that file was damaged on its disk;
@@ -21,8 +21,8 @@ from fog_common.wire.api.requests import ReadRollout
 from fog_common.wire.api.rollouts import SETTLED, RolloutStatus
 from fog_common.wire.files import chunks
 from fog_common.wire.files.chunks import PieceQuery
-from fog_lab.campaigns.clients import SIGNATURE, ClientBook
 from fog_lab.campaigns.inspector import Inspector, Played
+from fog_lab.campaigns.serving_clients import SIGNATURE, ClientBook
 from fog_sim.costs import standin_backend
 from fog_sim.faults import ON_FLEET, ON_NODES, Fault, Kind, Schedule, random_schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel

@@ -11,7 +11,7 @@ from fog_learning.core.registry import method_of
 from fog_learning.data import Columns, Dataset, load_dataset
 from fog_learning.job.sections import JobFile
 from fog_sim.costs import Costs, model_costs
-from fog_sim.exact import ExactBackend
+from fog_sim.exact_consensus import ExactBackend
 
 _held: Final[dict[tuple[str, Columns], Dataset]] = {}
 """The last data set read; experiments use one after the other."""

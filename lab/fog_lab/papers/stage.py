@@ -25,14 +25,14 @@ from fog_learning.models.groups import group_of
 from fog_learning.validation.job_reader import job_from, resolve_method, rounds_of
 from fog_sim.cell import Cell, Terminal
 from fog_sim.costs import OpenBackend
-from fog_sim.kernel import Kernel
-from fog_sim.lane import Lane, Port
+from fog_sim.interfaces import Lane, Port
 from fog_sim.links import WIRED, LinkModel, NodeModel
 from fog_sim.network import Connection, SimBroker
 from fog_sim.node import SimNode
 from fog_sim.radio.modes import asking
 from fog_sim.radio.station import BaseStation
 from fog_sim.runs.progress import advance
+from fog_sim.virtual_time import Kernel
 from fog_sim.worker import SharedBackend, SimWorker
 
 CLOUD = NodeModel(flops=50e9, disk_bytes_s=200e6)

@@ -19,9 +19,9 @@ from fog_common.bus.base import BrokerConfig, LinkStats
 from fog_common.bus.keepalive import MAX_STUCK_S, MIN_STUCK_S, STALLED_READ_S, STUCK_ROUND_TRIPS
 from fog_common.bus.link_meter import RateEstimate
 from fog_sim.faults import KEEPALIVE_S
-from fog_sim.kernel import Action, Kernel, Timer
 from fog_sim.links import LinkModel
 from fog_sim.network import Connection, Packet, SimBroker
+from fog_sim.virtual_time import Action, Kernel, Timer
 
 SEGMENT_BYTES: Final = 4096
 """What a connection sends in one turn."""

@@ -21,7 +21,7 @@ from fog_learning.core.first_weights import init
 from fog_learning.core.op import Arguments
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.strategies.fedavg import COUNT, accumulate, on_grid
-from fog_learning.strategies.validation import is_finite
+from fog_learning.strategies.update_checks import is_finite
 
 REST: Final = "rest"
 """The only tensor of a residual."""

@@ -15,7 +15,7 @@ from fog_common.errors import OpError, WireError
 from fog_learning.compression.codecs import coding
 from fog_learning.core.arrays import CODE, Array, Arrays
 from fog_learning.job.compression_scheme import Scheme
-from fog_learning.strategies.validation import require_fit
+from fog_learning.strategies.update_checks import require_fit
 
 
 class VectorForm:

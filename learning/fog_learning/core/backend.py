@@ -25,7 +25,7 @@ OpResult = tuple[dict[str, Any], dict[str, float]]
 
 BACKENDS: Final = {
     "torch": ("fog_learning.training.backends.torch", "TorchBackend"),
-    "plain": ("fog_learning.training.backends.plain", "PlainBackend"),
+    "plain": ("fog_learning.training.backends.numpy", "PlainBackend"),
     "learner": ("fog_learning.training.backends.learner", "LearnerBackend"),
     "onnx": ("fog_learning.serving.runtime.onnx_backend", "OnnxBackend"),
     "exports": ("fog_learning.serving.export.backend", "ExportBackend"),

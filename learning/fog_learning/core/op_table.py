@@ -33,7 +33,7 @@ _ROWS: Final = (
         "strategies.fedavg:accumulate_all", "average", engine="plain", flops=lambda work, numbers: touch(work, numbers) * float(numbers["updates"])
     ),
     op_at("strategies.fedavg:mean", "average", engine="plain"),
-    op_at("strategies.validation:vet", "average", engine="plain"),
+    op_at("strategies.update_checks:vet", "average", engine="plain"),
     op_at(
         "strategies.robust:combine",
         "average",

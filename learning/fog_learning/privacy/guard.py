@@ -27,7 +27,7 @@ from fog_learning.job.sections import JobFile
 from fog_learning.privacy.evaluation_plan import planned_evaluations
 from fog_learning.privacy.noise import Mechanism, SecretStream
 from fog_learning.privacy.secrets import NodeSecrets
-from fog_learning.strategies.private import PrivateMean
+from fog_learning.strategies.dp_fedavg import PrivateMean
 
 PUBLIC: Final = ("examples", "steps")
 """The numbers of a private training that may leave the node."""

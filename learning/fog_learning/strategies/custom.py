@@ -20,7 +20,7 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.strategies.base import Strategy, Update, Updates
 from fog_learning.strategies.robust import fitting
-from fog_learning.strategies.validation import is_finite, require_fit
+from fog_learning.strategies.update_checks import is_finite, require_fit
 
 BESIDE: Final = "~"
 CONFIG: Final = "~U8/"

@@ -30,7 +30,7 @@ from fog_learning.core.op import Arguments
 from fog_learning.strategies import base
 from fog_learning.strategies.base import Strategy, Updates
 from fog_learning.strategies.commands import add_each
-from fog_learning.strategies.validation import is_finite, require_fit
+from fog_learning.strategies.update_checks import is_finite, require_fit
 
 
 def axpy(a: float, x: Array, y: Array) -> None:

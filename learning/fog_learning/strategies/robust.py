@@ -25,7 +25,7 @@ from fog_learning.job.aggregation import tolerated
 from fog_learning.strategies import base
 from fog_learning.strategies.base import Strategy, Update, Updates
 from fog_learning.strategies.fedavg import FedAvg, on_grid
-from fog_learning.strategies.validation import require_fit
+from fog_learning.strategies.update_checks import require_fit
 
 SPAN: Final = 1 << 18
 """Values of a block of all updates together; fastest of 2^14 to 2^22."""

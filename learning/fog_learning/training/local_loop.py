@@ -32,7 +32,7 @@ from fog_learning.data.known import known
 from fog_learning.features.train_options import check_class_weights
 from fog_learning.job.sections import JobFile
 from fog_learning.strategies.fedavg import on_grid
-from fog_learning.strategies.validation import is_finite
+from fog_learning.strategies.update_checks import is_finite
 from fog_learning.training.backends.dense import DenseNetwork
 from fog_learning.training.backends.row_sources import Examples, RowSource
 from fog_learning.training.backends.tensors import TensorBackend

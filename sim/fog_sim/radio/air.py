@@ -9,10 +9,10 @@ from fog_common.energy.model import Parts
 from fog_learning.core.backend import Backend
 from fog_learning.core.method import Method
 from fog_sim.cell import Cell
-from fog_sim.kernel import Action, Kernel
-from fog_sim.lane import Port
+from fog_sim.interfaces import Port
 from fog_sim.radio.air_ops import AirOps
 from fog_sim.radio.superposition import AirChannel, Superposed
+from fog_sim.virtual_time import Action, Kernel
 
 
 class AirSender(Protocol):

@@ -14,11 +14,11 @@ from fog_learning.job.sections import JobFile
 from fog_learning.protocols.rounds.granting import GrantAnswer, asked_slots
 from fog_sim.cell import Allowance, Cell
 from fog_sim.costs import Costs
-from fog_sim.kernel import Kernel
-from fog_sim.lane import Port
+from fog_sim.interfaces import Port
 from fog_sim.links import NodeModel
 from fog_sim.radio.grants import Applicant, Grant, LinkMode
 from fog_sim.radio.modes import mode_of
+from fog_sim.virtual_time import Kernel
 
 if TYPE_CHECKING:
     from fog_sim.radio.air import AirUplink

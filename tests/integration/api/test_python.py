@@ -50,7 +50,7 @@ LEARNER_JOB = {
 @pytest.fixture(autouse=True)
 def in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("foglearn.following.POLL_S", 0.0)
+    monkeypatch.setattr("foglearn.job_polling.POLL_S", 0.0)
 
 
 def connected(world: Operated) -> foglearn.Fleet:

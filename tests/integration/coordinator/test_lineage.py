@@ -19,10 +19,10 @@ from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.registry.lineage import inherited_account, version_privacy
 from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.state.effects import EffectQueue
-from fog_lab.campaigns.private import PrivacyBook
+from fog_lab.campaigns.oracles.privacy import PrivacyBook
 from fog_sim.costs import nominal_costs
+from fogctl.commands import loop
 from fogctl.show.versions import version_lines
-from fogctl.verbs import loop
 from support.loops import LoopWorld
 from support.operated import Operated, spec
 

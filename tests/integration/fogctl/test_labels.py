@@ -19,7 +19,7 @@ def world(monkeypatch):
     client = SimClient(world)
     client.pace_s = 0.5
     monkeypatch.setattr(Session, "client", lambda *_, **__: client)
-    monkeypatch.setattr("foglearn.following.POLL_S", 0.0)
+    monkeypatch.setattr("foglearn.job_polling.POLL_S", 0.0)
     return world
 
 

@@ -86,7 +86,7 @@ def world(fleet: Simulation, monkeypatch: pytest.MonkeyPatch) -> Simulation:
     """Commands talk to the simulated coordinator."""
     monkeypatch.setattr(Session, "client", lambda self, watching=False: nullcontext(fleet.coordinator))
     monkeypatch.setattr("foglearn.result._weights", lambda client, folder, digest: memoryview(client.files.contents[digest]))
-    monkeypatch.setattr("fogctl.verbs.top._wait", lambda client, seconds: None)
+    monkeypatch.setattr("fogctl.commands.top._wait", lambda client, seconds: None)
     return fleet
 
 

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 from fog_agent.worker.backend_choice import with_providers
 from fog_common.wire.api.requests import ReadNode
 from fog_common.wire.serving.deployment import ProviderState
+from fogctl.commands.nodes import node_lines
 from fogctl.show.servers import server_lines
-from fogctl.verbs.nodes import node_lines
 from support.serving import ServingWorld
 
 

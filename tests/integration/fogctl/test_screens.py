@@ -31,7 +31,7 @@ from fog_sim.shape import NodePlace
 from fog_sim.standins.integers import StandinBackend
 from fog_sim.world import Simulation
 from fogctl.app import app
-from fogctl.verbs.doctor import Check
+from fogctl.commands.doctor import Check
 from support.data_stats import Direct, odd_fleet
 from support.few import few
 from support.loops import LOOP, LoopWorld
@@ -91,7 +91,7 @@ def ended(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.type("job list", "job status digits", "job logs digits")
     terminal.type("job history digits", "job compare digits sampled", "job nodes sampled")
     lines = ("1970-01-01 00:00:04 INFO worker pi-1/digits: a simulated node has no log, so this long line stands for one",)
-    monkeypatch.setattr("fogctl.verbs.logs._fetched", lambda *_: WorkerLog(job="digits", node="pi-1", lines=lines))
+    monkeypatch.setattr("fogctl.commands.logs._fetched", lambda *_: WorkerLog(job="digits", node="pi-1", lines=lines))
     terminal.type("job logs digits --node pi-1")
     written = {"numbers": {"accuracy": 0.9722, "loss": 0.0311}, "weights": "digits.safetensors", "metrics": "digits.json"}
     monkeypatch.setattr("foglearn.result.fetch", lambda *_: written)
@@ -217,18 +217,18 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Commands without a coordinator; findings that depend on the machine are given."""
     terminal.type("validate digits.yaml", "models init digits.yaml first.safetensors")
     terminal.type("validate typo.yaml", "validate examples/digits.yaml", code=2)
-    monkeypatch.setattr("foglearn.bundled.PARTS", ("examples/digits.yaml", "deploy/prometheus/alerts.yml"))
+    monkeypatch.setattr("foglearn.bundled_files.PARTS", ("examples/digits.yaml", "deploy/prometheus/alerts.yml"))
     terminal.type("examples")
     Path("examples/digits.yaml").write_text("name: mine\n")
     terminal.type("examples", "new mine --template sklearn")
     monkeypatch.setattr("fog_sim.costs.torch_backend", backend)
-    monkeypatch.setattr("fogctl.verbs.broker._enterable", lambda folder: None)
-    monkeypatch.setattr("fogctl.verbs.broker._program", lambda: "mosquitto")
+    monkeypatch.setattr("fogctl.commands.broker._enterable", lambda folder: None)
+    monkeypatch.setattr("fogctl.commands.broker._program", lambda: "mosquitto")
     terminal.type("sweep fog.yaml --grid train.rounds=1,2 --seeds 2 --links sites --fresh")
     terminal.type("sim fog.yaml --links sites", "broker init --listen 192.0.2.1 --out broker --node pi-1 --device cam-1")
     advice = "fine for a test on one machine; for a network use the files of `fogctl broker init`"
-    monkeypatch.setattr("fogctl.verbs.doctor.machine", lambda: [Check("python", "ok", "3.12.1, 64 bit")])
-    monkeypatch.setattr("fogctl.verbs.doctor.fleet", lambda _: [Check("access list", "warning", "anybody may send in anybody's name", advice)])
+    monkeypatch.setattr("fogctl.commands.doctor.machine", lambda: [Check("python", "ok", "3.12.1, 64 bit")])
+    monkeypatch.setattr("fogctl.commands.doctor.fleet", lambda _: [Check("access list", "warning", "anybody may send in anybody's name", advice)])
     answers = [{"row": f"rows.csv:{row}", "answer": "lorry", "scores": {"lorry": 0.9}} for row in (2, 3)]
     monkeypatch.setattr(
         "fogctl.prediction.answers.answers", lambda *_: {"answers": answers, "accuracy": 0.5, "labelled": 2, "column_order": None, "notes": []}
@@ -249,7 +249,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
         "model": {"name": "mlp"},
     }
     Path("team.json").write_text(json.dumps({"status": {"spec": team}}))
-    monkeypatch.setattr("fogctl.team._policy", lambda *_: lambda seen: (0 * seen[..., 0]).astype(int))
+    monkeypatch.setattr("fogctl.marl_replay._policy", lambda *_: lambda seen: (0 * seen[..., 0]).astype(int))
     terminal.type("doctor", "predict digits.safetensors rows.csv", "replay team.json --episodes 4 --out team.svg", "paper run fcddt-table4")
 
 

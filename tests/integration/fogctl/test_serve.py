@@ -17,7 +17,7 @@ from fogctl.jobfile import read_spec
 from fogctl.serving_job import serving_spec
 from fogctl.show.servers import asking_lines
 from fogctl.show.versions import version_lines
-from foglearn.following import until_answering
+from foglearn.job_polling import until_answering
 from support.paths import ROOT
 from support.serving import ServingWorld, serving_job, standin_version
 

@@ -11,7 +11,7 @@ import pytest
 import foglearn
 from fog_common.runtime.machine import RoundRecord
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.sites import SiteBook, step
+from fog_lab.campaigns.oracles.asynchronous_fog import SiteBook, step
 from fog_lab.papers.base import ExperimentSettings
 from fog_lab.papers.stage import Stage, StageTask
 from fog_lab.papers.stragglers import fog_async

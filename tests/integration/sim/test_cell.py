@@ -16,10 +16,10 @@ from fog_lab.papers.stage import Finished, Stage, star
 from fog_sim.cell import Cell
 from fog_sim.costs import standin_backend
 from fog_sim.faults import SLOW_RATE_BYTES_S, Fault, Schedule
-from fog_sim.kernel import Kernel
-from fog_sim.lane import Port
+from fog_sim.interfaces import Port
 from fog_sim.links import LAN, WIRED, CellModel, Station, fleet
 from fog_sim.shape import Group, places
+from fog_sim.virtual_time import Kernel
 from fog_sim.world import Simulation
 
 JOB = {

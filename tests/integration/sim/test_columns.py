@@ -15,7 +15,7 @@ from fog_common.sealing.vocabulary import words_of
 from fog_common.wire.api.requests import FetchResult
 from fog_coordinator.registry.model_card import card
 from fog_sim.costs import torch_backend
-from fog_sim.keys import WRAPPING_BYTES, SimKeys
+from fog_sim.identities import WRAPPING_BYTES, SimKeys
 from support.operated import Operated
 from support.rooms import JOB, LOCAL, RARE, ROOMS, write_rooms
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.carried import CarryBook
+from fog_lab.campaigns.oracles.compressed_tree import CarryBook
 from fog_learning.compression.messages import CHANGES
 from fog_sim.costs import nominal_costs
 from fog_sim.faults import Fault, Schedule

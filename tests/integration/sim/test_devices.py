@@ -8,7 +8,7 @@ import pytest
 
 from fog_common.bus.base import BusEvent, Received
 from fog_common.wire import topics
-from fog_sim.lane import Port
+from fog_sim.interfaces import Port
 from fog_sim.links import WIRED
 from fog_sim.network import Connection
 from support.serving import ServingWorld

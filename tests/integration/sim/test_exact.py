@@ -11,8 +11,8 @@ import torch
 from fog_common.errors import OpError
 from fog_learning.core.torch_weights import Weights
 from fog_learning.validation.job_reader import job_from
-from fog_sim import exact
-from fog_sim.exact import ExactBackend
+from fog_sim import exact_consensus
+from fog_sim.exact_consensus import ExactBackend
 
 JOB = {"name": "t", "method": {"name": "fog"}, "model": {"name": "mlp", "hidden": [8]}, "data": {"name": "digits"}}
 
@@ -47,7 +47,7 @@ def test_a_root_that_goes_on_from_its_save_measures_the_same_error_again():
 
 
 def test_an_error_that_cannot_be_exact_is_no_bound_instead(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(exact, "MEASURED_BYTES", 0)
+    monkeypatch.setattr(exact_consensus, "MEASURED_BYTES", 0)
     ops = backend()
     first = settled(ops, [Weights({"w": torch.full((1000,), float(i))}) for i in range(4)])
     error(ops, first)

@@ -12,7 +12,7 @@ import pytest
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.requests import FetchResult
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles import RingBook
+from fog_lab.campaigns.oracles.base import RingBook
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.training.backends.torch import TorchBackend

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles import unlike_one_process
+from fog_lab.campaigns.oracles.base import unlike_one_process
 from fog_sim.costs import standin_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation

@@ -14,9 +14,9 @@ from fog_common.runtime.refs import Refs
 from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.validation.job_reader import job_from
-from fog_sim import direct
+from fog_sim import direct_calls
 from fog_sim.costs import torch_backend
-from fog_sim.exact import ExactBackend
+from fog_sim.exact_consensus import ExactBackend
 from fog_sim.local import fleet_for, run_local
 from support.cli import data_of, run
 from support.few import few
@@ -78,7 +78,7 @@ def test_a_job_that_cannot_go_on_says_who_waits_for_what(answer: list[Command], 
 
 def test_a_task_that_only_wakes_does_not_keep_the_run_going(monkeypatch: pytest.MonkeyPatch):
     job = example("digits")
-    monkeypatch.setattr(direct, "IDLE_ALARMS", 10)
+    monkeypatch.setattr(direct_calls, "IDLE_ALARMS", 10)
     kind = method_of(job).role("trainer").machine
     monkeypatch.setattr(kind, "step", lambda machine, event, now: [WakeAt(now + 1.0)] if isinstance(event, Started | Woke) else [])
     with pytest.raises(JobFailed, match="no task can continue"):

@@ -22,7 +22,7 @@ from fog_learning.research.marl.ops.replay import drawn
 from fog_learning.research.marl.plan import team_plan
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
-from fog_sim.direct import DirectTasks
+from fog_sim.direct_calls import DirectTasks
 from fog_sim.links import PRESETS
 from fog_sim.local import run_local
 from fog_sim.world import Simulation

@@ -11,8 +11,8 @@ from fog_learning.protocols.tree.graphs import edges_of, in_contact
 from fog_sim.costs import shares_backend, torch_backend
 from fog_sim.links import fleet
 from fog_sim.mobility import contact_s
+from fog_sim.position_traces import load_tracks
 from fog_sim.standins import shares_ops
-from fog_sim.tracks import load_tracks
 from fog_sim.world import Simulation
 from support import cli
 from support.mobility import TWO_GROUPS, finished, on_a_line

@@ -16,7 +16,7 @@ from fog_sim.links import fleet
 from fog_sim.shape import shape_for
 from fog_sim.world import Simulation
 from fogctl.jobfile import read_spec
-from foglearn.following import until_ended
+from foglearn.job_polling import until_ended
 from support.few import few
 from support.operated import Operated, spec
 from support.paths import ROOT

@@ -8,18 +8,18 @@ from fog_common.privacy.error_bar import ERROR_BAR, MEANING
 from fog_common.privacy.ledger import spent
 from fog_common.wire.api.requests import FetchResult, ReadJob, ReadModel, ReadTop
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.private import PrivacyBook
+from fog_lab.campaigns.oracles.privacy import PrivacyBook
 from fog_learning.core.noisy_accuracy import Z_95
 from fog_learning.privacy.evaluation_plan import planned_evaluations
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import nominal_costs
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
+from fogctl.commands import demo
+from fogctl.commands.top import job_row
 from fogctl.show.history import history_lines
 from fogctl.show.versions import version_lines
 from fogctl.show.watch import summary
-from fogctl.verbs import demo
-from fogctl.verbs.top import job_row
 
 DP = {"dp": {"epsilon": 3}}
 JOB = chaos.JOB | {"train": {"rounds": 3}, "evaluation": {"where": "federated"}, "privacy": DP}

@@ -16,7 +16,7 @@ from fog_common.wire.api.requests import FetchResult, ReadNode, StopJob
 from fog_common.wire.security.privacy import LedgerState
 from fog_coordinator.api.prometheus import Exporter
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.private import PrivacyBook
+from fog_lab.campaigns.oracles.privacy import PrivacyBook
 from fog_learning.core.arrays import Arrays
 from fog_learning.protocols.secure.channel import Abandoned, SecureServerChannel
 from fog_learning.protocols.secure.ops import member
@@ -200,7 +200,7 @@ def test_a_secure_job_has_the_model_and_the_metrics_of_a_plain_one(sections):
 
 
 def test_any_learner_can_be_masked_but_its_own_loop_cannot_be_private():
-    job, allowed = chaos.UNEVALUATED | {"train": {"rounds": 2}}, ["fog_lab.campaigns.traced"]
+    job, allowed = chaos.UNEVALUATED | {"train": {"rounds": 2}}, ["fog_lab.campaigns.oracles.traced_learner"]
     run = foglearn.simulate(job | SECURE, allow_models=allowed)
     assert [record.updates for record in run.status.history] == [4, 4] and run.result().privacy.secure_aggregation
     with pytest.raises(ConfigError, match="runs its own training loop"):

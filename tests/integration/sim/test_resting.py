@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import asdict, replace
 
 from fog_lab.campaigns.bad_links import HEALTHY, STAR, SizedBackend
-from fog_lab.campaigns.link_oracles import RepeatOracle
+from fog_lab.campaigns.oracles.links import RepeatOracle
 from fog_lab.testbed.bad_link import BadLink, LinkSchedule
 from fog_learning.core.backend import Backend
 from fog_learning.job.sections import JobFile

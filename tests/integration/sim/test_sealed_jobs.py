@@ -15,7 +15,7 @@ from fog_common.wire import topics
 from fog_coordinator.security.signed_requests import Callers
 from fog_coordinator.state.credentials import Credentials
 from fog_lab.campaigns import chaos
-from fog_sim.keys import SimKeys
+from fog_sim.identities import SimKeys
 from foglearn.client import Signer
 from foglearn.inference import InferenceClient
 from support.letternet import sealer

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from fog_common.wire.api.requests import FetchResult, ReadJob
 from fog_common.wire.data.inputs import ExampleSet
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.private import PrivacyBook
+from fog_lab.campaigns.oracles.privacy import PrivacyBook
 from fog_sim.costs import nominal_costs
 from fog_sim.world import Simulation
 from fogctl.show.watch import problem_lines

@@ -15,7 +15,7 @@ from fog_common.wire.files import chunks
 from fog_common.wire.files.chunks import PieceQuery
 from fog_common.wire.serving.deployment import FileState
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles import StarBook
+from fog_lab.campaigns.oracles.base import StarBook
 from fog_sim.costs import nominal_costs
 from fog_sim.faults import Fault, Kind, Schedule
 from fog_sim.links import Fleet, LinkModel

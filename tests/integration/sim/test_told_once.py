@@ -19,7 +19,7 @@ from fog_sim.costs import nominal_costs
 from fog_sim.standins.integers import StandinBackend
 from fogctl.show.output import Output
 from fogctl.show.watch import Watch, details
-from foglearn.following import checked_end
+from foglearn.job_polling import checked_end
 from support.operated import Operated, spec
 
 NODES = 8

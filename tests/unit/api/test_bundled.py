@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from fog_common.errors import ConfigError
-from foglearn.bundled import PARTS, write_examples
+from foglearn.bundled_files import PARTS, write_examples
 from support.paths import ROOT
 
 

@@ -15,7 +15,7 @@ from fog_common.wire.api.requests import ReadLog
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Reply, Request
 from foglearn.client import Client
-from foglearn.following import POLL_S, insist
+from foglearn.job_polling import POLL_S, insist
 from foglearn.settings import Settings
 from support.cli import run
 

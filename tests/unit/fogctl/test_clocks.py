@@ -14,8 +14,8 @@ from fog_common.wire.api.fleet import Pong
 from fog_common.wire.api.requests import EnrolNodes
 from fog_common.wire.clocks import DAY_S, utc
 from fogctl.clocks import compared
-from fogctl.verbs import doctor
-from fogctl.verbs.enroll import invite
+from fogctl.commands import doctor
+from fogctl.commands.enroll import invite
 from foglearn.settings import Settings
 from support.machine import Machine
 

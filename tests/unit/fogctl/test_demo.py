@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from fog_common.wire.api.json_form import TAKEN
+from fogctl.commands.demo import summary
 from fogctl.show.plot import columns
-from fogctl.verbs.demo import summary
 from support.statuses import FIGURES, status_of
 
 

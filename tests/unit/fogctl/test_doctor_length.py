@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from fogctl.verbs.doctor import _length
+from fogctl.commands.doctor import _length
 
 
 class Unordered:

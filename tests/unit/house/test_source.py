@@ -18,7 +18,7 @@ from support.source import ROOT, circles, deployment, imported, imports, product
 
 KNOWN: Final[tuple[tuple[str, ...], ...]] = ()
 """Circles that are still to go. The list only shrinks."""
-OF_ONE_METHOD: Final = ("fog_lab.papers", "fog_lab.campaigns", "fogctl.team")
+OF_ONE_METHOD: Final = ("fog_lab.papers", "fog_lab.campaigns", "fogctl.marl_replay")
 """The experiments of a paper, the oracles of the fault campaign and the replay of a team are each about one method."""
 
 
@@ -44,7 +44,7 @@ def test_circles_are_found_whatever_their_length() -> None:
 
 def test_edges_for_type_checkers_and_inside_functions_are_seen() -> None:
     edges = {module: {name for name, _ in imports(module)} for module in product()}
-    assert "foglearn.fleet.local_fleet" in edges["fogctl.verbs.demo"], "an import inside a function"
+    assert "foglearn.fleet.local_fleet" in edges["fogctl.commands.demo"], "an import inside a function"
     assert sum(len(names) for names in edges.values()) > 500
 
 
@@ -157,7 +157,7 @@ def test_what_is_impure_is_seen() -> None:
 WALL = {"time.time", "time.time_ns", "time.ctime", "time.localtime", "time.gmtime", "time.strftime"}
 ALLOWED = {
     "coordinator/fog_coordinator/shell/service.py": {"time.time"},  # Clock: its start, and the offset for certificates and dates
-    "fogctl/fogctl/verbs/paper.py": {"time.strftime", "time.gmtime"},  # the date on a report
+    "fogctl/fogctl/commands/paper.py": {"time.strftime", "time.gmtime"},  # the date on a report
     "fogctl/fogctl/show/output.py": {"time.strftime", "time.localtime"},  # formats a time of the coordinator
     "fogctl/fogctl/loggers/base.py": {"datetime"},  # the same, in the name of a run
     "learning/fog_learning/training/flower/client.py": {"time.time"},  # Flower stamps a message, and the reply to it, in one process
@@ -173,10 +173,10 @@ ALLOWED = {
     **{f"agent/fog_agent/worker/monitor/{name}.py": {"time.time"} for name in ("frozen", "sampling", "store")},  # the age of captured rows
     "agent/fog_agent/shared/withheld_errors.py": {"time.time"},  # the date of an error, for `fog-agent check`
     "agent/fog_agent/commands/capture.py": {"time.strftime", "time.localtime"},  # their list
-    "fogctl/fogctl/verbs/doctor.py": {"time.time"},  # compared with the other clocks
-    "fogctl/fogctl/verbs/enroll.py": {"time.time"},  # whether new certificates would have expired
+    "fogctl/fogctl/commands/doctor.py": {"time.time"},  # compared with the other clocks
+    "fogctl/fogctl/commands/enroll.py": {"time.time"},  # whether new certificates would have expired
     "api/foglearn/fleet/identities.py": {"time.time"},  # the end of a new certificate
-    "fogctl/fogctl/verbs/nodes.py": {"time.gmtime", "time.strftime"},  # formats the end of a certificate
+    "fogctl/fogctl/commands/nodes.py": {"time.gmtime", "time.strftime"},  # formats the end of a certificate
     "learning/fog_learning/data/tables/reader/times.py": {"datetime"},  # reads the timestamps in a table
     "learning/fog_learning/data/tables/reader/records.py": {"datetime"},  # the durations in a workbook
     "learning/fog_learning/data/requests/dataframes.py": {"datetime"},  # the timestamps in a DataFrame

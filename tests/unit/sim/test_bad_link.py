@@ -6,10 +6,10 @@ import pytest
 
 from fog_common.bus.base import BusEvent, Connected, Disconnected, Received, Will
 from fog_lab.testbed.bad_link import BadLink, Cycle, LinkSchedule
-from fog_sim.kernel import Kernel
-from fog_sim.lane import Port
+from fog_sim.interfaces import Port
 from fog_sim.links import WIRED, LinkModel
 from fog_sim.network import Connection, SimBroker
+from fog_sim.virtual_time import Kernel
 
 LINK = LinkModel(up_bytes_s=10_000, down_bytes_s=20_000, latency_s=0.05)
 WILL = Will(topic="will", payload=b"gone")

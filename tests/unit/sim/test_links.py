@@ -10,10 +10,10 @@ from fog_common.bus.base import BusEvent, Received
 from fog_common.energy.hardware import LTE
 from fog_common.wire.facts import Links, NodeLink
 from fog_learning.job.node_profile import USUAL_LINK
-from fog_sim.kernel import Kernel
-from fog_sim.lane import Port
+from fog_sim.interfaces import Port
 from fog_sim.links import PRESETS, LinkModel
 from fog_sim.network import Connection, SimBroker
+from fog_sim.virtual_time import Kernel
 
 TOPIC = "a/b"
 FRAME_BYTES = len(TOPIC) + 8

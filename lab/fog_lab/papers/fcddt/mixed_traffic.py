@@ -16,7 +16,7 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-from fog_sim.kernel import Kernel
+from fog_sim.virtual_time import Kernel
 
 Method = Literal["none", "FCDDT", "FCDDT as the paper counts", "FL", "CC"]
 PERIODS_MS: Final = (200, 300, 400)

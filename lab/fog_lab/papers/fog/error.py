@@ -18,7 +18,7 @@ from fog_learning.core.backend import Backend, OpResult
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.tree.messages import BOUND
 from fog_sim.costs import Costs, model_costs
-from fog_sim.exact import ExactBackend
+from fog_sim.exact_consensus import ExactBackend
 from fog_sim.links import PRESETS, WIRED
 
 TURNS: Final = (1, 2, 4, 8, 16, 32)

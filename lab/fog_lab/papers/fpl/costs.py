@@ -22,7 +22,7 @@ from fog_learning.research.vertical.settings import JointSettings
 from fog_learning.validation.job_reader import resolve_method
 from fog_sim.cell import Cell, Terminal
 from fog_sim.costs import Costs, model_costs
-from fog_sim.exact import ExactBackend
+from fog_sim.exact_consensus import ExactBackend
 from fog_sim.links import WIRED, CellModel, LinkModel
 from fog_sim.runs.progress import listening
 

@@ -41,7 +41,7 @@ from foglearn.client import Client
 from foglearn.demo.bad_network import HOST, Proxy, ProxyLink
 from foglearn.files import upload
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.following import brief, poll
+from foglearn.job_polling import brief, poll
 
 GAUGE: Final = "alexnet"
 """The model by which the speed of this machine is measured."""

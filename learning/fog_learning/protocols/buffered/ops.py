@@ -19,7 +19,7 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.strategies.fedavg import in_blocks
 from fog_learning.strategies.robust import combine
-from fog_learning.strategies.validation import is_finite
+from fog_learning.strategies.update_checks import is_finite
 
 
 def difference(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:

@@ -29,7 +29,7 @@ from fog_learning.job.sections import JobFile
 from fog_learning.models import needs_node, resolve_model
 from fog_learning.models.exits import exit_keys
 from fog_learning.serving.export.plan import ExportPlan
-from fog_learning.training.backends.outline import whole_dataset
+from fog_learning.training.backends.model_outline import whole_dataset
 from fog_learning.training.backends.pretrained_rows import reader_for
 from fog_learning.training.process.parent import LearnerProcess
 

@@ -191,7 +191,7 @@ def _trained_on(text: str, stored: str) -> tuple[str, Inputs, int]:
         return name, inputs, entry.classes
     if not place:
         raise ConfigError(f"--trained-on {text}: the path of the data set is missing")
-    from fog_learning.data.version1 import measured_inputs
+    from fog_learning.data.inputs_v1 import measured_inputs
 
     inputs, classes = measured_inputs(name, Path(place).expanduser())
     return name, inputs, entry.classes if entry is not None else classes

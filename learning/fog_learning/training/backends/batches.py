@@ -11,9 +11,9 @@ from torch import Tensor
 
 from fog_learning.data.random_streams import stream
 from fog_learning.job.sections import JobFile
+from fog_learning.training.backends.datasets import NodeRows
 from fog_learning.training.backends.device import Device
 from fog_learning.training.backends.row_sources import Examples, Index, RowSource, Takeable
-from fog_learning.training.backends.sets import NodeRows
 
 ALL: Final = -1
 """In place of a slot: the order is that of all slots."""

@@ -21,7 +21,7 @@ from fog_learning.core.registry import method_of, plan_of
 from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import JobFile
 from fog_learning.models import is_own, model_name
-from fog_learning.training.backends.outline import method_problems
+from fog_learning.training.backends.model_outline import method_problems
 
 
 class FrozenBase:

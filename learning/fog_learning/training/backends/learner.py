@@ -30,7 +30,7 @@ from fog_learning.job.sections import JobFile
 from fog_learning.job.weights import local_name
 from fog_learning.strategies.custom import BESIDE, Untrained, config_of, dtype_beside, extras_of, first_value, model_of, returned_beside
 from fog_learning.strategies.fedavg import on_grid
-from fog_learning.strategies.validation import is_finite, require_fit
+from fog_learning.strategies.update_checks import is_finite, require_fit
 from fog_learning.training.backends.base_weights import load_weights
 from fog_learning.training.backends.flower import FlowerServer
 from fog_learning.training.process.child import GROWING
@@ -436,7 +436,7 @@ class LearnerBackend:
         """Returns the bytes of the Learner's state. The strategy runs elsewhere, so a trial that misses its config or extras proves nothing."""
         mechanism, fraction = None, 1.0
         if self.job.privacy.per_row:
-            from fog_learning.privacy.trial import trial_mechanism
+            from fog_learning.privacy.preflight import trial_mechanism
 
             rate, steps = self.poisson_schedule(slot)
             mechanism = trial_mechanism(rate, min(steps, TRIAL_STEPS))

@@ -28,7 +28,7 @@ from fog_learning.training.backends.base_weights import fitted, load_weights
 from fog_learning.training.backends.dense import DenseNetwork
 from fog_learning.training.backends.device import Device
 from fog_learning.training.backends.frozen import NO_BASE, FrozenBase, frozen_base, may_have_base
-from fog_learning.training.backends.outline import encoded_spec, model_spec
+from fog_learning.training.backends.model_outline import encoded_spec, model_spec
 
 
 class ModuleTensors(NamedTuple):

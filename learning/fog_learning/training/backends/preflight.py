@@ -42,7 +42,7 @@ from fog_learning.models.groups import model_sections
 from fog_learning.models.spec import ModelSpec
 from fog_learning.training.backends.device import Device
 from fog_learning.training.backends.frozen import NO_BASE, FrozenBase
-from fog_learning.training.backends.outline import SAY_SHAPE, method_problems
+from fog_learning.training.backends.model_outline import SAY_SHAPE, method_problems
 from fog_learning.training.backends.row_sources import FileRows
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.validation.job_reader import shape_unsaid

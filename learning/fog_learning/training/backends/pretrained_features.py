@@ -21,7 +21,7 @@ from fog_learning.data.lazy import LazyRows, lazy_rows
 from fog_learning.job.pretrained import Pretrained
 from fog_learning.models.pretrained.network import Backbone, load_backbone
 from fog_learning.training.backends.device import Device
-from fog_learning.training.backends.outline import ReadDataset
+from fog_learning.training.backends.model_outline import ReadDataset
 
 log = logging.getLogger(__name__)
 Array = np.ndarray[Any, Any]

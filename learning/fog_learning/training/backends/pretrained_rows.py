@@ -20,7 +20,7 @@ from fog_learning.data.tables.dataset import kinds_note
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.job.pretrained import Pretrained
 from fog_learning.models.pretrained.base_file import find_base, read_description
-from fog_learning.training.backends.outline import ReadDataset
+from fog_learning.training.backends.model_outline import ReadDataset
 
 Array = np.ndarray[Any, Any]
 

@@ -340,7 +340,7 @@ class FileRows:
         if dataset.train_spans is not None:
             return slot_by_time(dataset, rows, self._job.evaluation.holdout)
         held = min(len(rows) - 1, max(1, round(self._job.evaluation.holdout * len(rows))))
-        if self._job.evaluates_privately and self._job.data.local:  # see `fog_learning.data.private.in_hash_order`
+        if self._job.evaluates_privately and self._job.data.local:  # see `fog_learning.data.private_sets.in_hash_order`
             return rows[held:], rows[:held]
         shuffled = stream("holdout", self._job.seed, slot).permutation(rows)
         return np.sort(shuffled[held:]), np.sort(shuffled[:held])

@@ -10,8 +10,8 @@ from fog_learning.core.backend import Backend
 from fog_learning.core.op import Arguments
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.batches import Batches
+from fog_learning.training.backends.datasets import NodeRows
 from fog_learning.training.backends.models import Models
-from fog_learning.training.backends.sets import NodeRows
 from fog_learning.training.losses import Loss
 
 

@@ -25,19 +25,19 @@ from fog_learning.core.op import Arguments, function_of
 from fog_learning.core.registry import method_of, plan_of
 from fog_learning.core.torch_weights import NAMES, Weights, as_arrays, as_weights, decode, encode
 from fog_learning.data import load_dataset
-from fog_learning.data.private import in_hash_order, without_holdout
+from fog_learning.data.private_sets import in_hash_order, without_holdout
 from fog_learning.job.pretrained import is_pretrained, pretrained_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import GROUP, job_of
 from fog_learning.training.backends.batches import Batches
 from fog_learning.training.backends.captured_rows import captured_dataset, like_version, only_captured
+from fog_learning.training.backends.datasets import NodeRows
 from fog_learning.training.backends.device import Device
 from fog_learning.training.backends.frozen import NO_BASE, without
+from fog_learning.training.backends.model_outline import ReadDataset, job_dataset
 from fog_learning.training.backends.models import Models
-from fog_learning.training.backends.outline import ReadDataset, job_dataset
 from fog_learning.training.backends.preflight import Findings, inspect
 from fog_learning.training.backends.pretrained_rows import reader_for
-from fog_learning.training.backends.sets import NodeRows
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.backends.unfreezing import run_aligned
 from fog_learning.training.captured import CAPTURED

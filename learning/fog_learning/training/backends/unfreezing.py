@@ -18,7 +18,7 @@ from fog_learning.core.arrays import CODE, Array, Arrays, narrowed, widened
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments, Op
 from fog_learning.strategies.fedavg import COUNT, on_grid
-from fog_learning.strategies.validation import require_fit
+from fog_learning.strategies.update_checks import require_fit
 from fog_learning.training.backends.frozen import FrozenBase, without
 
 MODEL_INPUTS: Final = frozenset({"add", "base", "before", "like", "mean", "own", "public", "reference", "trained", "weights"})

@@ -8,7 +8,7 @@ import pytest
 
 from fog_common.bus.base import Received
 from fog_lab.campaigns import bad_links, chaos
-from fog_lab.campaigns.link_oracles import EXCHANGE_S, REJOIN_S, SLACK, RepeatCounter, carried_by
+from fog_lab.campaigns.oracles.links import EXCHANGE_S, REJOIN_S, SLACK, RepeatCounter, carried_by
 from fog_lab.testbed.bad_link import Cycle, LinkSchedule
 from fog_learning.validation.job_reader import job_from
 from fog_sim.links import LinkModel

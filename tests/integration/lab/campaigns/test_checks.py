@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from fog_common.system.durable_files import write_durably
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles import StarBook, TreeBook, Verdict
-from fog_lab.campaigns.sampled import unlike_the_draw
+from fog_lab.campaigns.oracles.base import StarBook, TreeBook, Verdict
+from fog_lab.campaigns.oracles.sampling import unlike_the_draw
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import standin_backend
 from fog_sim.faults import ON_FLEET, ON_NODES, Fault, Schedule

@@ -18,7 +18,7 @@ from fog_learning.protocols.tree.graphs import metropolis, ring
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import Costs, model_costs
-from fog_sim.exact import ExactBackend
+from fog_sim.exact_consensus import ExactBackend
 from support.few import few
 from support.mixing import transfer
 

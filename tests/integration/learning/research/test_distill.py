@@ -14,10 +14,10 @@ from fog_learning.core.arrays import Arrays
 from fog_learning.data import load_dataset
 from fog_learning.data.random_streams import stream
 from fog_learning.research.distill.ops.consensus import others_mean
-from fog_learning.training.backends.plain import PlainBackend
+from fog_learning.training.backends.numpy import PlainBackend
 from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.costs import model_costs
-from fog_sim.exact import ExactBackend
+from fog_sim.exact_consensus import ExactBackend
 
 NODES, ROUNDS, STEPS, BATCH, LR, SEED = 3, 2, 2, 16, 0.2, 5
 PUBLIC, PER_ROUND, DISTILL_STEPS, GAMMA, TEMPERATURE = 60, 24, 3, 0.7, 0.2

@@ -11,7 +11,7 @@ from fog_common.errors import ConfigError
 from fog_learning.data.splits.arrivals import arriving_rows
 from fog_learning.job.participation import lot
 from fog_learning.validation.job_reader import job_from
-from fog_sim.exact import ExactBackend
+from fog_sim.exact_consensus import ExactBackend
 from support.inline import Inline
 
 NODES, ROUNDS, LR, KEPT = 3, 5, 0.1, 4

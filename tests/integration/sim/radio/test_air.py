@@ -15,7 +15,7 @@ from fog_common.energy.hardware import LTE
 from fog_common.errors import ConfigError, OpError
 from fog_common.wire.api.requests import ReadJob
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.vectors import VectorBook
+from fog_lab.campaigns.oracles.vectors import VectorBook
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.torch_weights import as_arrays
 from fog_learning.training.backends.torch import TorchBackend

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.granted import over_budget
+from fog_lab.campaigns.oracles.granted_uplink import over_budget
 from fog_lab.papers.base import ExperimentSettings
 from fog_lab.papers.wireless import scheduling
 from fog_learning.job.sections import job_spec

@@ -7,7 +7,7 @@ import pytest
 from fog_common.errors import WireError
 from fog_common.sealing.vocabulary import opened_inputs, opened_words, sealed_examples, sealed_inputs, vocabulary_key
 from fog_common.wire.data.inputs import ExampleSet, InputColumn, Inputs, NodeColumn
-from fog_sim.keys import SimKeys
+from fog_sim.identities import SimKeys
 
 NODE, COORDINATOR, JOB = SimKeys("pi-1", "node", 0), SimKeys("coordinator", "coordinator", 0), ("a", 1.5)
 

@@ -14,8 +14,8 @@ from fog_common.wire.control.messages import Announce, Heartbeat, Presence
 from fog_coordinator.api.job_status import status
 from fog_coordinator.api.nodes import node_details
 from fog_coordinator.moves.live_workers import given_up_at
+from fogctl.commands.nodes import node_lines
 from fogctl.show.watch import summary
-from fogctl.verbs.nodes import node_lines
 from support.reports import LINK, MeasuringNode
 from support.stand_ins import StandIn, World
 

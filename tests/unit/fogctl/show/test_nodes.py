@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from fog_common.wire.api.requests import ReadNode
 from fog_common.wire.control.messages import Profile
 from fog_common.wire.data.contents import Contents
-from fogctl.verbs.nodes import node_lines
+from fogctl.commands.nodes import node_lines
 from support.stand_ins import StandIn, World
 
 

@@ -6,9 +6,9 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.fleet import PlaneBytes, TopJob
 from fog_common.wire.api.jobs import Energy, Figure, SourceShown
+from fogctl.commands.top import job_note
 from fogctl.show.sources import SHOWN, gain, source_rows
 from fogctl.show.watch import details, summary_lines
-from fogctl.verbs.top import job_note
 from support.statuses import status_of
 
 ACCURACY = Figure(name="accuracy", title="accuracy on held-out data", most=1.0)

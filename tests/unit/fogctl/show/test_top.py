@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.jobs import RoundShown
 from fog_common.wire.api.requests import Body, Question, ReadJob, ReadTop
+from fogctl.commands.top import as_json, lines, picture, sparkline, with_rates
 from fogctl.show.plot import checked, columns, draw
-from fogctl.verbs.top import as_json, lines, picture, sparkline, with_rates
-from foglearn.following import whole_status
+from foglearn.job_polling import whole_status
 from support.few import few
 from support.reports import MeasuringNode
 from support.stand_ins import World

@@ -15,7 +15,7 @@ from fog_common.wire.api.requests import Body, Question, ReadJob
 from fogctl.show.output import Output
 from fogctl.show.watch import Watch, details, predicted_lines, summary_lines
 from fogctl.watching import follow
-from foglearn.following import checked_end
+from foglearn.job_polling import checked_end
 from support.statuses import status_of, wait_for
 
 

@@ -22,7 +22,7 @@ from fog_learning.data.scaling import inputs_of
 from fog_learning.data.tables.columns import fleet_vocabulary, kinds_of, widened
 from fog_learning.data.tables.encoding import encoded_rows
 from fog_learning.job.sections import Data, JobFile
-from fog_learning.training.backends.outline import whole_dataset
+from fog_learning.training.backends.model_outline import whole_dataset
 from fog_learning.training.backends.preflight import column_problems
 from fog_learning.validation.job_reader import job_from
 from support.rooms import JOB, LOCAL, write_rooms

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_lab.campaigns.copies import CopyBook
-from fog_lab.campaigns.vectors import BUFFER, VectorBook
+from fog_lab.campaigns.oracles.compressed_gossip import CopyBook
+from fog_lab.campaigns.oracles.vectors import BUFFER, VectorBook
 from fog_learning.compression.codecs.coding import decode, encode
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult

@@ -29,8 +29,8 @@ from fog_common.runtime.machine import (
 )
 from fog_common.runtime.personalised_models import GRACE_S
 from fog_common.wire.control.slots import Slots
-from fog_lab.campaigns.last_models import flat, scores
-from fog_lab.campaigns.vectors import VectorBook
+from fog_lab.campaigns.oracles.gossip_result import flat, scores
+from fog_lab.campaigns.oracles.vectors import VectorBook
 from fog_learning.core.arrays import Arrays
 from fog_learning.methods.gossip.final_model import WINDOW
 from fog_learning.methods.gossip.messages import AskModel, Here, Report, Told

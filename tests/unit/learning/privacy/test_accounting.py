@@ -11,7 +11,7 @@ from fog_common.privacy.accountant import Charge, epsilon, noise_multiplier
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.privacy.ledger import Entry, LedgerFolder, spent
 from fog_common.runtime.checkpoints.task_log import MemoryLog
-from fog_lab.campaigns.private import PrivacyBook
+from fog_lab.campaigns.oracles.privacy import PrivacyBook
 from fog_learning.core.arrays import Arrays
 from fog_learning.privacy.guard import PrivacyGuard
 from fog_learning.privacy.noise import SecretStream

@@ -19,7 +19,7 @@ from fog_learning.core.arrays import Arrays
 from fog_learning.data import Dataset
 from fog_learning.data.random_streams import stream
 from fog_learning.protocols.star.messages import RoundCall, Update
-from fog_learning.training.backends.plain import PlainBackend
+from fog_learning.training.backends.numpy import PlainBackend
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from, resolve_method
 from support.few import few

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from fog_common.errors import OpError
 from fog_learning.core.torch_weights import Weights
-from fog_learning.strategies.validation import is_finite
+from fog_learning.strategies.update_checks import is_finite
 from support.backends import backend_for, gridded
 from support.few import draws
 

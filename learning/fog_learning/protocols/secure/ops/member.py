@@ -47,7 +47,7 @@ from fog_learning.protocols.secure.ops import shamir
 from fog_learning.protocols.secure.ops.encoding import Encoding, metric_names
 from fog_learning.protocols.secure.ops.masks import GroupKeys, public_key
 from fog_learning.protocols.secure.row_share import max_row_share, row_share_refusal
-from fog_learning.strategies.validation import require_fit
+from fog_learning.strategies.update_checks import require_fit
 
 ONLY_NONCE: Final = bytes(NONCE_BYTES)
 LOST: Final = "it no longer has its update or its keys"

@@ -19,7 +19,7 @@ from fog_learning.core.array_backend import ArrayBackend
 from fog_learning.core.arrays import TRACE, Array, Arrays, blocks_of, narrowed, widened
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
-from fog_learning.strategies.validation import require_fit
+from fog_learning.strategies.update_checks import require_fit
 
 BLOCKS: Final = 8
 """Of a sketch. In a single block, two values that differ and share a place may hide each other."""

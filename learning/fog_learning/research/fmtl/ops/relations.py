@@ -16,7 +16,7 @@ from fog_learning.core.array_backend import ArrayBackend
 from fog_learning.core.arrays import Array, Arrays, widened
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
-from fog_learning.strategies.validation import require_fit
+from fog_learning.strategies.update_checks import require_fit
 
 SMOOTHING: Final = 1e-3
 """Keeps Ω finite when the models span fewer dimensions than there are nodes."""

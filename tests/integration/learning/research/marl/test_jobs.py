@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, JobFailed
 from fog_lab.campaigns import chaos
-from fog_lab.campaigns.teams import TeamBook
+from fog_lab.campaigns.oracles.teams import TeamBook
 from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import job_from

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Blob, Command, Delivered, Event, Peer
 from fog_common.wire.facts import NodeLink
-from fog_lab.campaigns.carried import CarryBook
-from fog_lab.campaigns.vectors import BUFFER, TOLERANCE, VectorBook
+from fog_lab.campaigns.oracles.compressed_tree import CarryBook
+from fog_lab.campaigns.oracles.vectors import BUFFER, TOLERANCE, VectorBook
 from fog_learning.compression.codecs.coding import decode, encode
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.job.compression_scheme import Scheme

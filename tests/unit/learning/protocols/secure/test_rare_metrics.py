@@ -8,7 +8,7 @@ import pytest
 
 from fog_common.runtime.machine import Delivered
 from fog_common.wire.data.inputs import ExampleSet
-from fog_lab.campaigns.private import PrivacyBook
+from fog_lab.campaigns.oracles.privacy import PrivacyBook
 from fog_lab.testbed.secure_sum import HEAD, SecureSum
 from fog_learning.core.arrays import Arrays
 from fog_learning.protocols.secure.channel import Abandoned, Opened, SecureServerChannel

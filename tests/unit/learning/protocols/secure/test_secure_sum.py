@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from fog_agent.worker.task_log_folder import LogFolder
 from fog_common.runtime.checkpoints.task_log import MemoryLog
 from fog_common.runtime.machine import Delivered
-from fog_lab.campaigns.private import PrivacyBook
+from fog_lab.campaigns.oracles.privacy import PrivacyBook
 from fog_lab.testbed.secure_sum import HEAD, SecureSum
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.evaluation_sums import pooled, regression_part
@@ -28,7 +28,7 @@ from fog_learning.protocols.secure.messages import (
 )
 from fog_learning.protocols.secure.ops import member, shamir
 from fog_learning.validation.job_reader import job_from
-from fog_sim.keys import SimKeys
+from fog_sim.identities import SimKeys
 
 
 def summing(nodes, size=50, **options):

@@ -13,7 +13,7 @@ from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.arrays import Arrays
 from fog_learning.job.sections import Evaluation, JobFile
 from fog_learning.training.backends.base_weights import whole_file
-from fog_learning.training.backends.plain import PlainBackend
+from fog_learning.training.backends.numpy import PlainBackend
 from fog_learning.training.backends.torch import TorchBackend
 from support.backends import JOB
 

@@ -14,7 +14,7 @@ from fog_learning.core.backend import Backend
 from fog_learning.core.torch_weights import Weights, encode
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.base_weights import whole_file
-from fog_learning.training.backends.plain import PlainBackend
+from fog_learning.training.backends.numpy import PlainBackend
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 

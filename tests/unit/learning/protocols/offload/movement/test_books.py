@@ -9,7 +9,7 @@ from msgspec import convert
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Delivered, Event, Joined, Left
-from fog_lab.campaigns.moving_rows import RATE, CodedRowBook, RowBook
+from fog_lab.campaigns.oracles.moving_rows import RATE, CodedRowBook, RowBook
 from fog_learning.job.compression import Compression
 from fog_learning.job.participation import Participation
 from fog_learning.job.sections import Arrivals, Data, Evaluation, JobFile, Privacy, Stragglers, Train

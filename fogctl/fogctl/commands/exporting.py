@@ -1,0 +1,159 @@
+"""`fogctl model export`: let a node write the ONNX files that need rows or torch."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final, get_args
+
+import typer
+from msgspec import UNSET
+
+from fog_common.errors import ConfigError
+from fog_common.wire.api.models import ModelVersion
+from fog_common.wire.api.requests import ListJobs, ReadModel
+from fog_common.wire.api.states import ENDED
+from fog_common.wire.serving.deployment import Precision
+from fogctl.commands.jobs import AtMost
+from fogctl.commands.key import KeyOption
+from fogctl.completion import model_names
+from fogctl.jobfile import SetOption
+from fogctl.mended_learner import mended_learner
+from fogctl.serving_job import with_selection
+from fogctl.session import Session
+from fogctl.show.output import write_note
+
+if TYPE_CHECKING:
+    from foglearn.client import Client
+
+VERB: Final = "export"
+"""Also the name of the method whose job file the command writes."""
+PRECISIONS: Final[tuple[Precision, ...]] = get_args(Precision)
+
+
+def export(
+    session: Session,
+    model: Annotated[
+        str,
+        typer.Argument(
+            metavar="MODEL",
+            help="NAME:N, NAME:TAG, or NAME for the latest version. Or the .safetensors file of a Learner's result, to export it on this machine.",
+            autocompletion=model_names,
+        ),
+    ],
+    precision: Annotated[
+        list[str] | None,
+        typer.Option(metavar="|".join(PRECISIONS), help="Precision of the weights. Repeatable (default: all that have not been exported yet)."),
+    ] = None,
+    on: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--on", metavar="KEY=VALUE", help="Where to export: tier=edge, site=hall-2 or node=pi-1 (default: a node that trained the model)."
+        ),
+    ] = None,
+    sets: SetOption = None,
+    at_most: AtMost = None,
+    project: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FOLDER|JOB.yaml",
+            help="Export a Learner's result with the code in this folder, or with the code and the arguments of this job file.",
+        ),
+    ] = None,
+    key: KeyOption = None,
+    unsigned: Annotated[bool, typer.Option("--unsigned", help="Do not sign the project. It then runs only on nodes that trust its digest.")] = False,
+) -> None:
+    """Export a version to ONNX, and measure what lower precision and early exits cost in accuracy.
+
+    The export runs on a node that has the model's data. For a Learner, --set also changes learner.import and learner.arguments.
+    """
+    from fog_common.config import suggest
+    from fog_learning.models import needs_node
+    from fog_learning.serving.export.plan import NO_INT8
+    from fogctl.show.versions import version_lines
+    from foglearn.exporting import run_export
+    from foglearn.job_polling import poll
+    from foglearn.projects import ship
+
+    if unknown := [each for each in precision or () if each not in PRECISIONS]:
+        raise ConfigError(f"--precision: {unknown[0]!r}: {suggest(unknown[0], list(PRECISIONS), 'precision')}")
+    if model.endswith(".safetensors"):
+        if on or key or unsigned:
+            raise ConfigError("a file is exported on this machine; leave out --on, --key and --unsigned")
+        _export_file(session, Path(model).expanduser(), project, sets or (), precision or ["float32"])
+        return
+    learner_sets = [text for text in sets or () if text.startswith(("learner.", "learner="))]
+    sets = [text for text in sets or () if text not in learner_sets]
+    with session.client() as client:
+        version = client.ask(ReadModel(model)).version
+        if version.card is None:
+            raise ConfigError(f"{version.ref} is not the result of a job, so it has no other precisions")
+        learner = version.card.learner is not UNSET
+        if learner and "int8" in (precision or ()):
+            raise ConfigError(f"--precision: {NO_INT8}")
+        own, heads = learner or needs_node(version.card.model), bool(version.card.model.get("exits"))
+        complete = [name for name, each in version.exports.items() if each.exit_table is not None or not heads]
+        possible = [each for each in PRECISIONS if not (learner and each == "int8")]
+        wanted = [each for each in possible if (each in precision if precision else each not in complete)]
+        mended = None
+        if project is not None or learner_sets:
+            section = mended_learner(version.ref, version.exporting_learner, project, learner_sets)
+            mended = ship(client, {"learner": section}, key, unsigned, session.out.note)["learner"]
+            if not precision:  # or the older exports would answer otherwise
+                wanted = [each for each in possible if each == "float32" or each in version.exports]
+        specs = {each: _spec(client, version, each, on or (), sets, mended) for each in wanted if own or heads or each != "float32"}
+        if not own:  # the coordinator writes it, or says why no node can
+            poll(client, ReadModel(version.ref, "float32"), lambda details: "float32" in details.version.exports)
+        for spec in specs.values():
+            run_export(client, spec, session.out.note, at_most)
+        body = client.ask(ReadModel(version.ref))
+        for job in client.ask(ListJobs()).jobs if mended is not None else ():
+            if job.serving is not None and job.state not in ENDED and (job.serving.model, job.serving.version) == (version.name, version.number):
+                write_note(f"warning: {job.job} still serves the earlier file; run `fogctl job stop {job.job}`, and `fogctl serve {version.ref}`")
+    session.out.result(body, version_lines(body))
+
+
+def _export_file(session: Session, path: Path, project: Path | None, sets: Sequence[str], precisions: Sequence[str]) -> None:
+    """Write the result of a Learner as ONNX, beside it."""
+    from fog_common import config
+    from fog_learning.job.learner import LearnerSection
+    from fog_learning.serving.export.plan import NO_INT8
+    from fog_learning.serving.results.result_file import learner_card
+    from foglearn.result import write_whole
+
+    if not path.is_file():
+        raise ConfigError(f"{path}: there is no such file")
+    if (card := learner_card(path)) is None:
+        raise ConfigError(f"{path} is not the result of a Learner; `fogctl model push` it, and export that version")
+    if project is None:
+        raise ConfigError("the export runs the Learner's code on this machine; name its folder with --project")
+    if "int8" in precisions:
+        raise ConfigError(f"--precision: {NO_INT8}")
+    if lacking := [name for name in ("onnx", "onnxruntime") if find_spec(name) is None]:
+        raise ConfigError(f"the export needs {', '.join(lacking)}: pip install 'foglearn[export-torch]', or [export-sklearn]")
+    from fog_learning.serving.export.local import export_result
+
+    section, written = config.convert(mended_learner(str(path), card.learner, project, sets), LearnerSection), []
+    for precision in (each for each in PRECISIONS if each in precisions):
+        files = export_result(path, section, precision)
+        written.append(target := path.with_suffix(".onnx" if precision == "float32" else f".{precision}.onnx"))
+        write_whole(target, files.whole)
+        for text in files.export.notes or ():
+            session.out.note(f"warning: {text}")
+    session.out.result({"files": [*map(str, written)]}, [f"wrote {each}; `fogctl model push {each}` adds it to the registry" for each in written])
+
+
+def _spec(
+    client: Client, version: ModelVersion, precision: Precision, on: Sequence[str], sets: Sequence[str], learner: dict[str, Any] | None
+) -> dict[str, Any]:
+    """The job file for one precision. learner: replaces that of the version. ConfigError names the option."""
+    from fog_common import config
+    from fog_learning.job.sections import job_spec
+    from fogctl.jobfile import changed_job
+    from foglearn.exporting import export_job
+
+    file = export_job(client, version, precision, not on, any(text.startswith(("data.name=", "data=")) for text in sets))
+    if learner is not None:
+        file["model"]["learner"] = learner
+    return job_spec(changed_job(with_selection(config.Document(file, ""), on), sets=sets))

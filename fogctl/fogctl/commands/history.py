@@ -1,0 +1,147 @@
+"""`fogctl job history`, `compare`, `nodes` and `contributions`: what jobs have done, by round, side by side, and by node."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+import typer
+
+from fog_common.errors import ConfigError, Refused
+from fog_common.wire.api.jobs import JobStatus
+from fog_common.wire.api.json_form import shown_round
+from fogctl.commands.jobs import Name
+from fogctl.session import Session, command
+from fogctl.show.output import write
+
+if TYPE_CHECKING:
+    from fogctl.loggers.base import RoundLogger
+
+
+def register(jobs: typer.Typer) -> None:
+    for verb in (history, compare, nodes, contributions):
+        command(jobs)(verb)
+
+
+def history(
+    session: Session,
+    job: Name,
+    csv: Annotated[bool, typer.Option("--csv", help="Print CSV with all metrics at full precision.")] = False,
+    order: Annotated[bool, typer.Option("--order", help="List the updates of asynchronous rounds in the order of their arrival.")] = False,
+    tensorboard: Annotated[Path | None, typer.Option(metavar="DIR", help="Log to this TensorBoard folder (needs the extra `tensorboard`).")] = None,
+    mlflow: Annotated[
+        str | None, typer.Option(metavar="URI", help="Log to this MLflow server, or to sqlite:///FILE (needs the extra `mlflow`).")
+    ] = None,
+    follow: Annotated[bool, typer.Option("--follow", help="Keep logging until the job ends.")] = False,
+) -> None:
+    """Show the completed rounds of a job as a table or CSV, or log them to TensorBoard or MLflow."""
+    from fogctl.show.history import csv_lines, history_lines, order_lines
+    from foglearn.job_polling import with_rounds
+
+    logs = tensorboard is not None or mlflow is not None
+    if csv and (logs or session.out.json):
+        raise ConfigError("--csv cannot be combined with --json, --tensorboard or --mlflow; use a command for each")
+    if order and (csv or logs):
+        raise ConfigError("--order cannot be combined with --csv, --tensorboard or --mlflow; --json prints the order as data")
+    if logs:
+        _log(session, job, tensorboard, mlflow, follow)
+        return
+    if follow:
+        raise ConfigError(f"--follow needs --tensorboard or --mlflow; `fogctl job watch {job}` shows the rounds as they complete")
+    with session.client() as client:
+        status = with_rounds(client, job)
+    if csv:
+        for line in csv_lines(status):
+            write(line)
+    else:
+        rounds = [shown_round(entry) for entry in status.history]
+        lines = order_lines(status) if order else history_lines(status)
+        session.out.result({"job": job, "energy_source": status.energy_j.source, "history": rounds}, lines)
+
+
+def _log(session: Session, job: str, logdir: Path | None, uri: str | None, follows: bool) -> None:
+    from fogctl.loggers.base import require
+    from fogctl.watching import follow
+    from foglearn.job_polling import with_rounds
+
+    for extra, place in (("tensorboard", logdir), ("mlflow", uri)):
+        if place is not None:
+            require(extra)
+    loggers: list[RoundLogger] = []
+
+    def add(logger: RoundLogger) -> None:
+        loggers.append(logger)
+        stack.callback(lambda: logger.close(status))
+
+    def log(newer: JobStatus) -> None:
+        for logger in loggers:
+            logger.log(newer)
+
+    with session.client(watching=follows) as client, ExitStack() as stack:
+        status = with_rounds(client, job)
+        if uri is not None:
+            from fogctl.loggers.mlflow import MlflowLogger
+
+            add(MlflowLogger(uri, status))
+        if logdir is not None:
+            from fogctl.loggers.tensorboard import TensorBoardLogger
+
+            add(TensorBoardLogger(logdir.expanduser(), status))
+        if follows:
+            status = follow(client, job, session.out, known=status, on_status=log)
+        log(status)
+    runs = [{"place": logger.place, "rounds": logger.newest} for logger in loggers]
+    session.out.result({"job": job, "state": status.state, "runs": runs}, [f"{job}: {run['rounds']} rounds in {run['place']}" for run in runs])
+
+
+def compare(
+    session: Session,
+    jobs: Annotated[list[str], typer.Argument(metavar="JOB JOB...", help="Names of two or more jobs.")],
+    target: Annotated[
+        float | None,
+        typer.Option(help="Compare the costs of reaching this value, such as an accuracy (default: the best value that all jobs reach)."),
+    ] = None,
+) -> None:
+    """Compare jobs: their results, their costs at equal quality, and the keys in which their files differ."""
+    from fogctl.show.comparison import compared, comparison_lines
+    from foglearn.job_polling import with_rounds
+
+    if len(set(jobs)) < 2:
+        raise ConfigError("name two or more different jobs; `fogctl job list` shows them")
+    with session.client() as client:
+        comparison = compared([with_rounds(client, job) for job in dict.fromkeys(jobs)], target)
+    session.out.result(comparison, comparison_lines(comparison))
+
+
+def contributions(session: Session, job: Name, csv: Annotated[bool, typer.Option("--csv", help="Print CSV at full precision.")] = False) -> None:
+    """Show each node's share of what the model has gained, beside the bytes and joules that it has spent."""
+    from fogctl.show.contributions import contribution_csv, contribution_lines
+    from foglearn.job_polling import brief
+
+    if csv and session.out.json:
+        raise ConfigError("--csv cannot be combined with --json; use a command for each")
+    with session.client() as client:
+        report = brief(client, job).contributions
+    if not report:
+        raise Refused(f"{job} does not value its nodes; submit it with `contributions: shapley`")
+    if csv:
+        for line in contribution_csv(report):
+            write(line)
+    else:
+        session.out.result({"job": job, **msgspec.to_builtins(report)}, contribution_lines(report))
+
+
+def nodes(session: Session, job: Name) -> None:
+    """Show a job's nodes with data: their share of the rounds, the accuracy on their data, and their classes."""
+    from fogctl.show.servers import server_lines
+    from fogctl.show.slots import slot_lines
+    from foglearn.job_polling import brief
+
+    with session.client() as client:
+        status = brief(client, job)
+    if (serving := status.serving) is not None:
+        session.out.result({"job": job, "serving": msgspec.to_builtins(serving)}, server_lines(serving) or [status.line])
+        return
+    session.out.result({"job": job, "slots": msgspec.to_builtins(status.slots)}, slot_lines(status))

@@ -1,0 +1,59 @@
+"""`fogctl infer`: ask a model that nodes serve, over the broker."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from fog_common.errors import ConfigError
+from fogctl.commands.predict import FormatOption
+from fogctl.session import Session, command
+from fogctl.show.answers import answer_lines
+
+if TYPE_CHECKING:
+    pass
+
+ID_LENGTH: Final = 100
+
+
+def register(app: typer.Typer) -> None:
+    command(app, "infer")(infer)
+
+
+def infer(
+    session: Session,
+    model: Annotated[
+        str, typer.Argument(metavar="NAME[:N]", help="A model that a job serves. Without a number or tag, the version that is being served.")
+    ],
+    files: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="FILE",
+            help="Raw samples: an image, a WAV file, a folder of either, npy, npz, JSON, or a table (CSV, Parquet, JSON Lines, xlsx). "
+            "A text model also takes a .txt file with a text on each line. "
+            "Use - for standard input. "
+            "For a model with several inputs, give NAME=FILE for each.",
+        ),
+    ],
+    node: Annotated[str, typer.Option("--node", metavar="NODE", help="Use only this node (default: any node, and the next one if it fails).")] = "",
+    id: Annotated[str, typer.Option("--id", metavar="ID", help="Request id. A node answers a repeated id with its first answer.")] = "",
+    deadline: Annotated[
+        float | None,
+        typer.Option(min=0.001, max=86_400, metavar="SECONDS", help="Time limit for each request, including retries (default: --timeout)."),
+    ] = None,
+    format: FormatOption = None,
+) -> None:
+    """Send the samples in a file to a served model, and print its predictions."""
+    if len(id) > ID_LENGTH or not id.isprintable():
+        raise ConfigError(f"--id: expected at most {ID_LENGTH} printable characters")
+    if find_spec("numpy") is None:
+        raise ConfigError("reading samples needs numpy, and for images pillow: pip install numpy pillow")
+    from fogctl.prediction.served_answers import ask_served
+
+    with session.client() as client:
+        found = ask_served(client, model, files, node, id, deadline or session.timeout, format or ())
+    for note in found["notes"]:
+        session.out.note(note)
+    session.out.result(found, [*answer_lines(found), f"answered by {found['model']}:{found['version']} on {', '.join(found['nodes'])}"])

@@ -1,0 +1,112 @@
+"""`fogctl job logs`: the events of a job, or the log of its worker on one node."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from fog_common.errors import ConfigError, TimedOut
+from fog_common.wire.api.jobs import JobEvent
+from fog_common.wire.api.logs import WorkerLog
+from fog_common.wire.api.requests import ReadLog, ReadWorkerLog
+from fogctl.commands.jobs import Name
+from fogctl.session import Session, command
+from fogctl.show.output import Output, moment, write, write_wrapped
+
+if TYPE_CHECKING:
+    from foglearn.job_polling import Asks
+
+MOST_LINES: Final = 500
+FETCH_S: Final = 0.1
+"""Pause before the coordinator is asked again whether a node has answered."""
+
+
+def register(jobs: typer.Typer) -> None:
+    command(jobs, "logs")(logs)
+
+
+def logs(
+    session: Session,
+    job: Name,
+    node: Annotated[
+        str | None,
+        typer.Option("--node", metavar="NODE", help="Show the log of the job's worker on this node. Only the job's owner and admins may read it."),
+    ] = None,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines until the job ends.")] = False,
+    lines: Annotated[int, typer.Option(min=1, max=MOST_LINES, help="Number of recent lines to show.")] = 100,
+) -> None:
+    """Show the events of a job, or the log of one of its workers, oldest first."""
+    out = session.out
+    if follow and out.json:
+        raise ConfigError("--follow prints lines as they come, --json one object; leave one of them out")
+    with session.client(watching=follow) as client:
+        if follow:
+            with contextlib.suppress(KeyboardInterrupt):  # the usual way to stop following
+                if node is None:
+                    follow_events(client, ReadLog(job, lines), out)
+                else:
+                    follow_worker(client, ReadWorkerLog(job, node, lines), out)
+        elif node is None:
+            events = client.ask(ReadLog(job, lines))
+            out.result(events, [_event_line(event) for event in events.events] or [f"{job}: nothing yet"])
+        else:
+            log = _fetched(client, ReadWorkerLog(job, node, lines), session.timeout)
+            out.result(log, log.lines or [f"{node} has no log of {job}: no worker has written yet, or the job ended over an hour ago"])
+
+
+def follow_events(client: Asks, question: ReadLog, out: Output) -> None:
+    """Print the events of a job until it has ended."""
+    from foglearn.job_polling import POLL_S, insist
+
+    while True:
+        log = insist(client, question)
+        if log.events:
+            if 0 <= question.after < log.events[0].number - 1:
+                out.note("some events are missing here: they came too fast")
+            question = ReadLog(question.job, MOST_LINES, log.events[-1].number)
+        for event in log.events:
+            write_wrapped(_event_line(event))
+        if log.ended:
+            return
+        time.sleep(POLL_S)
+
+
+def follow_worker(client: Asks, question: ReadWorkerLog, out: Output) -> None:
+    """Print a worker's log until job and worker have ended. TimedOut if the job has ended and the node is absent."""
+    from foglearn.job_polling import POLL_S, insist
+
+    absent = ""
+    while True:
+        log = insist(client, question)
+        if log.absent and log.ended:
+            raise _unread(log)
+        if log.absent not in ("", absent):
+            out.note(f"{log.absent}; waiting for it")
+        if log.gap:
+            out.note(f"some lines are missing here: {log.node} has rotated its log")
+        for line in log.lines:
+            write(line)
+        if log.ended:
+            return
+        absent, question = log.absent, ReadWorkerLog(question.job, question.node, question.lines, log.end or question.after)
+        time.sleep(FETCH_S if log.lines else POLL_S)
+
+
+def _fetched(client: Asks, question: ReadWorkerLog, timeout_s: float) -> WorkerLog:
+    deadline = time.monotonic() + timeout_s
+    while (log := client.ask(question)).end is None:
+        if log.absent or time.monotonic() >= deadline:
+            raise _unread(log)
+        time.sleep(FETCH_S)
+    return log
+
+
+def _unread(log: WorkerLog) -> TimedOut:
+    return TimedOut(f"{log.absent or f'{log.node} does not answer'}; the log is logs/{log.job}.log in its agent's state folder")
+
+
+def _event_line(event: JobEvent) -> str:
+    return f"{moment(event.at)}  {event.text}"

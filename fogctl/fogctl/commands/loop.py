@@ -1,0 +1,85 @@
+"""`fogctl loop`: retrain a served model as labels arrive."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from fog_common.cli.extras import require_extra
+from fog_common.wire.api.requests import ReadLoops, StopLoop
+from fog_common.wire.api.retraining import LoopStatus
+from fogctl.commands.key import KeyOption
+from fogctl.session import Session, command
+from fogctl.show.output import listing, moment, write_note
+from fogctl.stopping import stoppable
+
+app = typer.Typer(no_args_is_help=True, help="Retrain a served model on the examples that its nodes capture and people label.")
+CYCLES_SHOWN: Final = 5
+
+
+@command(app, "start")
+def start(
+    session: Session,
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The loop file; see `fogctl docs loop`.")],
+    key: KeyOption = None,
+    unsigned: Annotated[bool, typer.Option("--unsigned", help="Do not sign the Learner's project.")] = False,
+) -> None:
+    """Start a model's loop, or replace its file from the next cycle on."""
+    from foglearn.jobfile import read_document
+    from foglearn.loops import read_loop, submit_loop
+
+    session.allow_methods()
+    loop = read_loop(read_document(file), lambda text: write_note(f"warning: {text}"))
+    with session.client() as client:
+        body = submit_loop(client, loop, key, unsigned, session.out.note)
+    session.out.result(body, _lines(body))
+
+
+@command(app, "status")
+def status(session: Session, model: Annotated[str, typer.Argument(metavar="MODEL", help="Only the loop of this model.")] = "") -> None:
+    """Show what each loop does or waits for, and its last cycles."""
+    with session.client() as client:
+        body = client.ask(ReadLoops(model))
+    session.out.result(body, [line for loop in body.loops for line in _lines(loop)] or ["no model has a loop; see `fogctl docs loop`"])
+
+
+@command(app, "stop")
+def stop(session: Session, model: Annotated[str, typer.Argument(metavar="MODEL", help="The model whose loop stops.")]) -> None:
+    """Stop a loop, and end its cycle if one is under way. Serving and capture go on."""
+    with session.client() as client:
+        body = client.ask(StopLoop(model))
+    session.out.result(body, _lines(body))
+
+
+@command(app, "demo", connects=False)
+def demo(
+    session: Session,
+    agents: Annotated[int, typer.Option("--agents", min=1, max=16, help="Number of nodes that serve.")] = 4,
+    seed: Annotated[int, typer.Option("--seed", min=0, max=2**31 - 1, help="Seed of the training and of the requests.")] = 0,
+) -> None:
+    """Show a whole cycle on this machine: the images shift, drift is reported, labels arrive, and a better version takes over.
+
+    It uses MNIST if that is in $FOGLEARN_DATA/mnist, and otherwise the small built-in digits.
+    """
+    require_extra("demo", "sqlalchemy", "torch", "sklearn", "onnx", "onnxruntime", "starlette", "uvicorn", "httptools", purpose="the demo")
+    from foglearn.demo.retraining_loop import run_loop_demo
+
+    with stoppable(), tempfile.TemporaryDirectory(prefix="foglearn-demo-", ignore_cleanup_errors=True) as folder:
+        data = run_loop_demo(Path(folder), agents, seed, session.out.note)
+    rows = [(f"{kind} images", *(f"{getattr(each, kind):.3f}" for each in (data.before, data.after))) for kind in ("shifted", "old")]
+    session.out.result(data, ["", *listing(("test accuracy", "before", "after"), rows)])
+
+
+def _lines(loop: LoopStatus) -> list[str]:
+    lines = [f"{loop.model}: {loop.state}; {loop.line}"]
+    if loop.accuracy is not None:
+        lines.append(f"  accuracy of the served version: {loop.accuracy:.3f}")
+    if loop.privacy:
+        lines.append(f"  privacy of the served version: {loop.privacy.text}")
+    for cycle in loop.cycles[-CYCLES_SHOWN:]:
+        lines.append(f"  cycle {cycle.number}, {moment(cycle.started_at)}, from {loop.model}:{cycle.parent}: {cycle.reason}")
+        lines.append(f"    {cycle.phase}{cycle.outcome and ': '}{cycle.outcome}")
+    return lines

@@ -1,0 +1,90 @@
+"""`fogctl new`: write a project with its own training code. The templates are copies of examples."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shlex
+from enum import StrEnum
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from fog_common.errors import ConfigError
+from fogctl.session import Session, command
+
+
+class Template(StrEnum):
+    TORCH = "torch"
+    LORA = "lora"
+    SKLEARN = "sklearn"
+    TABLE = "table"
+
+
+SOURCES: Final = {
+    Template.TORCH: ("photos", "federated.py", "sample.py"),
+    Template.LORA: ("lora", "lora.py"),
+    Template.SKLEARN: ("sklearn", "linear.py"),
+    Template.TABLE: ("table", "table.py", "sample.csv"),
+}
+"""The example's folder, the training code, and further files beside job.yaml."""
+PACKAGES: Final = {
+    Template.TORCH: "torch pillow",
+    Template.LORA: "torch transformers peft",
+    Template.SKLEARN: "scikit-learn",
+    Template.TABLE: "torch",
+}
+
+
+def register(app: typer.Typer) -> None:
+    command(app, "new", connects=False)(new)
+
+
+def new(
+    session: Session,
+    folder: Annotated[Path, typer.Argument(metavar="NAME", help="A new or empty folder. The job is named after it.")],
+    template: Annotated[
+        Template,
+        typer.Option("--template", help="Starting point: torch (images), lora (a language model), sklearn (no torch) or table (a CSV file)."),
+    ] = Template.TORCH,
+) -> None:
+    """Create a project for your own training code. It runs unchanged on sample data."""
+    import yaml
+
+    from foglearn.bundled_files import examples_folder
+
+    folder, (example, *names) = folder.expanduser(), SOURCES[template]
+    files = {name: (examples_folder() / example / name).read_text(encoding="utf-8") for name in ("job.yaml", *names)}
+    job_name = re.sub(r"[^a-z0-9]+", "-", folder.absolute().name.lower()).strip("-")[:32] or example
+    files["job.yaml"] = files["job.yaml"].replace(f"\nname: {example}\n", "\n" + yaml.safe_dump({"name": job_name}))
+    _write(folder, files)
+    job = shlex.quote(str(folder / "job.yaml"))
+    lines = [
+        f"wrote {', '.join(files)} to {folder}",
+        f"it needs these packages wherever it trains: {PACKAGES[template]}",
+        f"try it on this machine:  fogctl sim {job}",
+        f"run it on your fleet:    fogctl submit {job}",
+        "  (nodes run only code whose key they trust: see `fogctl model key --help`)",
+        f"then make it yours: the code is in {names[0]},",
+        "and `data` in job.yaml replaces the sample data",
+    ]
+    session.out.result({"folder": str(folder), "template": template.value, "files": list(files)}, lines, wrap=False)
+
+
+def _write(folder: Path, files: dict[str, str]) -> None:
+    """Write all files or none, and replace nothing."""
+    written: list[Path] = []
+    try:
+        if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
+            raise ConfigError(f"{folder} exists and is not an empty folder; choose another name")
+        folder.mkdir(parents=True, exist_ok=True)
+        for name, text in files.items():
+            with open(folder / name, "x", encoding="utf-8") as file:
+                written.append(folder / name)
+                file.write(text)
+    except OSError as error:
+        for path in written:
+            with contextlib.suppress(OSError):
+                path.unlink()
+        raise ConfigError(f"cannot write {error.filename or folder}: {error.strerror}; choose another place") from None

@@ -1,0 +1,97 @@
+"""`fogctl predict`: ask the model of a result, without a connection."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from fog_common.errors import ConfigError
+from fog_common.wire.api.jobs import ModelCard
+from fogctl.commands.v1_result_options import ModelOption, ScaleOption, TrainedOnOption, supplied
+from fogctl.session import Session, command
+from fogctl.show.answers import answer_lines
+
+FormatOption = Annotated[
+    list[str] | None,
+    typer.Option(metavar="KEY=VALUE", help="How the table is written, where that cannot be inferred: a key of data.format, such as day_first=true."),
+]
+
+
+def register(app: typer.Typer) -> None:
+    command(app, "predict", connects=False)(predict)
+
+
+def predict(
+    session: Session,
+    result: Annotated[Path, typer.Argument(metavar="RESULT", help="JOB.safetensors, as `fogctl job result` wrote it, or an ONNX file.")],
+    files: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="FILE",
+            help="Raw samples: a table (CSV, Parquet, JSON Lines, xlsx), JSON, npy, npz, an image, a WAV file, a folder of either, or the body of an HTTP request. "
+            "Use - for standard input. Labels are not needed. "
+            "For a model with several sources, give one file for all of them or NAME=FILE for each. The features of a source without a file are 0.",
+        ),
+    ],
+    node: Annotated[str, typer.Option(metavar="NODE", help="Use this node's personalised model, or its input scaling (data.scale: per_node).")] = "",
+    allow_model: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="MODULE",
+            help="Allow the result to import this Python module here, if its model is a custom one. For a shipped module, give its FILE.py.",
+        ),
+    ] = None,
+    project: Annotated[
+        Path | None, typer.Option(metavar="FOLDER", help="For the result of a Learner: the folder of its code, which is run to export the model.")
+    ] = None,
+    trained_on: TrainedOnOption = "",
+    scale: ScaleOption = "",
+    model: ModelOption = "",
+    format: FormatOption = None,
+) -> None:
+    """Run the model of a finished job on the samples in a file, on this machine."""
+    from fog_learning.serving.results.result_file import learner_card
+
+    path = result.expanduser()
+    card = None if path.suffix == ".onnx" else learner_card(path)
+    if card is not None and project is None and not allow_model:
+        raise ConfigError(
+            f"{result} is the result of a Learner, and only your code knows how a file becomes its inputs; give its folder with --project. "
+            f"In Python, foglearn.load({str(result)!r}, project=FOLDER) gives the model"
+        )
+    if card is None and project is not None:
+        raise ConfigError(f"--project: {result} is not the result of a Learner; leave the option out")
+    if card is not None or path.suffix == ".onnx":
+        if node or trained_on or scale or model:
+            raise ConfigError("--node, --trained-on, --scale and --model do not apply to a Learner's result or an ONNX file; leave them out")
+        found = _as_served(path, card, project, allow_model or (), files, format or ())
+    else:
+        if find_spec("torch") is None:
+            raise ConfigError("running a model needs torch: pip install 'foglearn[torch]'")
+        from fogctl.prediction.answers import answers
+        from fogctl.prediction.request_rows import table_format, with_input
+
+        given = supplied(trained_on, scale, model)
+        found = with_input(files, lambda words: answers(path, words, node, allow_model or (), given, table_format(format or ())))
+    for note in found["notes"]:
+        session.out.note(note)
+    session.out.result(found, answer_lines(found))
+
+
+def _as_served(
+    path: Path, card: ModelCard | None, project: Path | None, allow_models: Sequence[str], files: Sequence[str], format: Sequence[str]
+) -> dict[str, Any]:
+    """The data of --json, from the model as a node would serve it. card: of a Learner's result; None for an ONNX file."""
+    from fogctl.prediction.local_model import learner_model, onnx_model
+    from fogctl.prediction.request_rows import table_format, with_input
+    from fogctl.prediction.served_answers import served_answers
+
+    local = onnx_model(path) if card is None else learner_model(path, card, project and project.expanduser(), allow_models)
+    about = {"result": str(path), "file": " ".join(files)}
+    found = with_input(files, lambda words: about | served_answers(local, words, "", 0.0, table_format(format)))
+    found["notes"][:0] = local.notes
+    return {key: value for key, value in found.items() if key not in ("model", "version", "nodes", "id")}

@@ -1,0 +1,187 @@
+"""`fogctl model`: the versions of trained models that the coordinator keeps."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from fog_common.config import assignment
+from fog_common.errors import ConfigError
+from fog_common.wire.api.requests import ListModels, ReadModel, RemoveModel
+from fog_common.wire.text import printable
+from fogctl.commands.exporting import VERB, export
+from fogctl.commands.key import KeyOption, key_
+from fogctl.commands.pull import ModelArgument, pull
+from fogctl.commands.v1_result_options import ModelOption, ScaleOption, TrainedOnOption, supplied
+from fogctl.completion import model_names
+from fogctl.session import Session, command
+from fogctl.show.versions import COLUMNS, version_cells, version_lines
+
+
+def push(
+    session: Session,
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="A .onnx file, or a .safetensors file with a result or pretrained weights.")],
+    name: Annotated[
+        str, typer.Option("--name", metavar="NAME", help="Name of the model (default: the name of the file).", autocompletion=model_names)
+    ] = "",
+    module: Annotated[
+        bool, typer.Option("--module", help="Treat FILE as Python code for jobs (model.module). It is signed, but not run on this machine.")
+    ] = False,
+    factory: Annotated[str, typer.Option(metavar="NAME", help="Class or function in the module that builds the model.")] = "",
+    key: KeyOption = None,
+    unsigned: Annotated[bool, typer.Option("--unsigned", help="Do not sign the module. It then runs only on nodes that trust its digest.")] = False,
+    trained_on: TrainedOnOption = "",
+    scale: ScaleOption = "",
+    model: ModelOption = "",
+    weights: Annotated[bool, typer.Option("--weights", help="Treat FILE as pretrained weights for jobs, even if it looks like a result.")] = False,
+    image: Annotated[
+        list[str] | None,
+        typer.Option(metavar="KEY=VALUE", help="Let an ONNX model take JPEG and PNG files, as in --image scale=0,1 --image fit=stretch."),
+    ] = None,
+    sound: Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="Let an ONNX model take WAV files, as in --sound rate=16000.")] = None,
+    classes: Annotated[
+        str, typer.Option(metavar="[OUTPUT=]A,B,…", help="The classes of an ONNX model, and if it has several outputs, the one with their scores.")
+    ] = "",
+) -> None:
+    """Upload a file as the next version of a model or module.
+
+    The coordinator checks a model before it accepts it.
+    """
+    from foglearn import registry
+    from foglearn.declaration import Declaration
+
+    file = file.expanduser()
+    declaration = Declaration(_keys("--image", image), _keys("--sound", sound), _classes(classes))
+    declaration.check_file(file)
+    if (trained_on or scale or model) and (module or file.suffix != ".safetensors"):
+        raise ConfigError("--trained-on, --scale and --model describe a .safetensors file of format version 1; leave them out")
+    if weights and (module or trained_on or scale or model):
+        raise ConfigError("--weights takes the file as it is; leave out --module, --trained-on, --scale and --model")
+    if module:
+        _push_module(session, file, registry.model_name(file, name), factory, key, unsigned)
+        return
+    if factory or key or unsigned or file.suffix == ".py":
+        raise ConfigError("code is pushed as `fogctl model push --module FILE.py --factory NAME`; other files take no --factory, --key or --unsigned")
+    if weights or (not (trained_on or scale or model) and registry.is_base(file)):
+        _push_weights(session, file, registry.model_name(file, name))
+        return
+    source = registry.model_source(file, supplied(trained_on, scale, model) if file.suffix == ".safetensors" else None, session.out.note)
+    name, source = registry.model_name(file, name), declaration.written(file, source)
+    with session.client() as client:
+        body = registry.push_model(client, name, source, lambda: session.out.note(f"the coordinator is checking {file.name}"))
+        body = declaration.confirmed(client, body)
+    notes = [printable(text, 500) for text in body.notes or ()]
+    session.out.result(body, [f"{file.name} is {body.model}{' already' if body.repeated else ''}", *notes])
+
+
+def _keys(option: str, settings: list[str] | None) -> dict[str, Any] | None:
+    """The keys of a repeated KEY=VALUE. A list needs no brackets, which a shell may take for a pattern."""
+    if not settings:
+        return None
+    keys = {}
+    for setting in settings:
+        key, _, value = setting.partition("=")
+        if "=" in value:
+            raise ConfigError(f"{option}: give one KEY=VALUE at a time, as in {option} {key}=… {option} …")
+        if not value:
+            raise ConfigError(f"{option}: expected KEY=VALUE, got {printable(setting, 60)!r}; `fogctl docs photos-and-sound` lists the keys")
+        keys[key] = assignment(f"{key}=[{value.strip('[]()')}]" if "," in value else setting, option)[1]
+    return keys
+
+
+def _classes(text: str) -> list[str] | dict[str, list[str]] | None:
+    if not text:
+        return None
+    names_output = "=" in text.partition(",")[0]
+    output, _, listed = text.partition("=") if names_output else ("", "", text)
+    names = [name.strip() for name in listed.split(",")]
+    return {output: names} if output else names
+
+
+def _push_weights(session: Session, file: Path, name: str) -> None:
+    from foglearn.registry import check_base, push_weights
+
+    check_base(file)
+    with session.client() as client:
+        body = push_weights(client, name, file)
+    again = " already" if body.repeated else ""
+    session.out.result(body, [f"{file.name} is {body.model}{again}, as weights without a model; use it in a job with `weights: {body.model}`"])
+
+
+def _push_module(session: Session, file: Path, name: str, factory: str, key: Path | None, unsigned: bool) -> None:
+    from foglearn.keys import key_path
+    from foglearn.registry import push_module, signed_module
+
+    if not (key or unsigned):
+        key = key_path(session.settings().signing_key)
+    module, source = signed_module(file, name, factory, key, unsigned)
+    with session.client() as client:
+        body = push_module(client, module, source)
+    lines = [
+        f"{file.name} is {body.model}{' already' if body.repeated else ''}; use it in a job with `model: {{module: {body.model}}}`",
+        f"it runs on the nodes that list this under policy.modules.{'digests' if unsigned else 'keys'}:",
+        module.key or module.file.digest,
+    ]
+    session.out.result(body, lines)
+
+
+app = typer.Typer(no_args_is_help=True, help="Manage the versions of trained models in the registry. For architectures, see `fogctl models`.")
+
+
+@command(app, "list")
+def list_(
+    session: Session,
+    name: Annotated[str, typer.Argument(metavar="[NAME]", help="List only the versions of this model.", autocompletion=model_names)] = "",
+) -> None:
+    """List all versions, newest first for each model."""
+    with session.client() as client:
+        body = client.ask(ListModels(name))
+    empty = "no versions: a finished job adds one, or `fogctl model push FILE`"
+    session.out.table(body, COLUMNS, [*map(version_cells, body.versions)], empty, ("digest", "size", "exports", "from"))
+
+
+@command(app, "show")
+def show(session: Session, model: ModelArgument) -> None:
+    """Show a version's origin, its exports, and where it is deployed."""
+    with session.client() as client:
+        body = client.ask(ReadModel(model))
+    session.out.result(body, version_lines(body))
+
+
+command(app, "pull")(pull)
+command(app, "push")(push)
+command(app, "key", connects=False)(key_)
+command(app, VERB)(export)
+
+
+@command(app, "tag")
+def tag_(
+    session: Session,
+    model: ModelArgument,
+    tag: Annotated[str, typer.Argument(metavar="TAG", help="A tag such as stable. NAME:TAG then refers to this version.")],
+    remove: Annotated[bool, typer.Option("--remove", help="Remove the tag.")] = False,
+) -> None:
+    """Tag a version, or move an existing tag to it. A tagged version is never deleted."""
+    from foglearn.registry import set_tag
+
+    with session.client() as client:
+        body = set_tag(client, model, tag, remove)
+    tags = f"is tagged {', '.join(body.tags)}" if body.tags else "has no tag"
+    session.out.result(body, [f"{body.model} {tags}" + (f"; {tag} was on {body.moved_from}" if body.moved_from else "")])
+
+
+@command(app, "rm")
+def remove_(
+    session: Session,
+    model: Annotated[str, typer.Argument(metavar="NAME:N", help="The version to delete, given by its number.", autocompletion=model_names)],
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+) -> None:
+    """Delete a version and its exports, unless it is tagged or still in use."""
+    if not yes and not session.out.json and sys.stdin.isatty():
+        typer.confirm(f"Delete {model} from the registry?", abort=True, err=True)
+    with session.client() as client:
+        body = client.ask(RemoveModel(model))
+    session.out.result(body, [f"{body.model} is removed"])

@@ -1,0 +1,35 @@
+"""`fogctl replay`: let the agents of a result act again, without a connection."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from fog_common.errors import ConfigError
+from fogctl.jobfile import AllowOption
+from fogctl.session import Session, command
+
+
+def register(app: typer.Typer) -> None:
+    command(app, "replay", connects=False)(replay)
+
+
+def replay(
+    session: Session,
+    result: Annotated[Path, typer.Argument(metavar="RESULT", help="JOB.json as `fogctl job result` wrote it, with the models in the same folder.")],
+    out: Annotated[
+        Path | None, typer.Option("--out", metavar="FILE", help="Draw the first episode of the uav environment to FILE.svg or FILE.gif.")
+    ] = None,
+    episodes: Annotated[int, typer.Option("--episodes", min=1, max=1024, metavar="K", help="Number of episodes. Each uses the next seed.")] = 100,
+    seed: Annotated[int, typer.Option("--seed", min=0, max=2**31 - 1025, help="Seed of the first episode.")] = 0,
+    allow_model: AllowOption = None,
+) -> None:
+    """Run new episodes on this machine with the policies that a multi-agent job has trained."""
+    if find_spec("torch") is None:
+        raise ConfigError("the agents need torch to act: pip install 'foglearn[torch]'")
+    from fogctl.marl_replay import replayed
+
+    session.out.result(*replayed(result.expanduser(), range(seed, seed + episodes), out and out.expanduser(), allow_model or ()))

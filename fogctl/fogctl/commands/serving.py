@@ -1,0 +1,75 @@
+"""`fogctl serve`: let nodes answer requests with a model of the registry."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from fogctl.commands.jobs import AtMost, show_answering
+from fogctl.jobfile import SetOption
+from fogctl.serving_job import serving_spec
+from fogctl.session import Session, command
+
+if TYPE_CHECKING:
+    pass
+
+VERB: Final = "serve"
+"""Also the name of the method whose job file the command writes."""
+
+
+def register(app: typer.Typer) -> None:
+    command(app, VERB)(serve)
+
+
+def serve(
+    session: Session,
+    model: Annotated[str, typer.Argument(metavar="NAME[:N]", help="A version that `fogctl model list` shows. NAME alone means the latest.")],
+    on: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--on",
+            metavar="KEY=VALUE",
+            help="Nodes that serve: tier=edge, site=hall-2, node=pi-1,pi-2 or label.line=3. "
+            "If repeated, all conditions must hold (default: tier=thing,edge).",
+        ),
+    ] = None,
+    precision: Annotated[str, typer.Option(help="Precision of the weights: float32, float16 or int8.")] = "float32",
+    cut: Annotated[
+        str | None,
+        typer.Option(
+            metavar="BLOCKS",
+            help="Split the model across nodes: auto, none (default), or up to three blocks to cut after, such as c1,f1. `input` cuts "
+            "before the first block.",
+        ),
+    ] = None,
+    via: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--via", metavar="KEY=VALUE", help="Nodes that run the blocks after a cut, selected as with --on (default: nodes of higher tiers)."
+        ),
+    ] = None,
+    objective: Annotated[str | None, typer.Option(help="What the choice of cuts minimises: latency (default), energy or bytes.")] = None,
+    activations: Annotated[
+        str | None, typer.Option(help="Encoding of activations between nodes: float32 (default), float16, int8, or a codec such as quantize=4.")
+    ] = None,
+    exits: Annotated[
+        str | None, typer.Option(metavar="BLOCKS", help="Early exits: all, none (default), or the blocks whose side heads may answer.")
+    ] = None,
+    exit_loss: Annotated[
+        float | None, typer.Option(metavar="POINTS", help="Percentage points of accuracy that early exits may cost (default: 0.5).")
+    ] = None,
+    name: Annotated[str | None, typer.Option("--name", metavar="NAME", help=f"Name of the job (default: {VERB}-NAME).")] = None,
+    sets: SetOption = None,
+    at_most: AtMost = None,
+) -> None:
+    """Serve a model on nodes until `fogctl job stop` ends the job.
+
+    The command exports the model if it has to, waits until the nodes are ready, and then prints how to send requests.
+    """
+    from foglearn.submission import start_serving
+
+    keys: dict[str, Any] = {"cut": cut, "activations": activations, "exits": exits, "exit_loss": exit_loss}
+    spec = serving_spec(model, on or (), precision, name, sets or (), via=via or (), objective=objective, **keys)
+    with session.client() as client:
+        show_answering(session, client, start_serving(client, spec, session.out.note, at_most).job, at_most)

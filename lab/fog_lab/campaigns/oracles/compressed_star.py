@@ -1,0 +1,129 @@
+"""The book of a compressed star: the final weights are traced back to the updates in them, which the senders' books must match."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+from msgspec import Struct
+from msgspec.structs import astuple
+
+from fog_common.runtime.machine import Machine
+from fog_lab.campaigns.oracles.base import Verdict
+from fog_lab.campaigns.oracles.error_feedback import CALL, SenderBooks
+from fog_lab.campaigns.oracles.vectors import TOLERANCE, VectorBook
+from fog_learning.compression.error_feedback import Residual
+from fog_learning.compression.receipts import Receipts
+from fog_learning.compression.vectors import digest_of
+from fog_learning.core.arrays import Array, Arrays
+from fog_learning.core.backend import OpResult
+from fog_learning.job.sections import JobFile
+from fog_sim.standins.shares_ops import examples
+
+_Part = TypeVar("_Part")
+
+
+class RootStep(NamedTuple):
+    """The way to some weights of the root. before: digest of the earlier ones; updates: digests of those in the mean.
+
+    Without updates the weights are a reference w̃, and `dropped` is w − w̃.
+    """
+
+    before: int
+    updates: tuple[int, ...] = ()
+    dropped: Array | float = 0.0
+
+
+class CodedBook(VectorBook):
+    """For a job with error feedback and the plain mean. A method with other ops between sender and root extends `_note`."""
+
+    def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
+        super().__init__(job, slots, roster_size)
+        self._stragglers = job.stragglers
+        self.senders = SenderBooks(self.form, job.stragglers.late_rounds if job.stragglers.late == "accept" else 0)
+        self.receipts: Receipts | None = None
+        """Of the root's newest Save."""
+        self._first = digest_of(self.first_arrays())
+        self._references = {self._first: self._first}
+        """Digest of a w̃ -> that of the weights towards which it was coded last."""
+        self._slots: dict[str, int] = {}
+        self._sums: dict[int, tuple[int, ...]] = {0: ()}
+        """Digest of a sum -> its updates."""
+        self._steps: dict[int, RootStep] = {}
+
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
+        digests = {name: 0 if value is None else digest_of(value) for name, value in inputs.items()}  # an op may change its inputs
+        bare = {name: value.only({CALL}, inside=False) if value and CALL in value else value for name, value in inputs.items()}
+        outputs, gives = super().run(op, task, bare, numbers)
+        if op == "code_update":
+            if digests["weights"] == digests["reference"]:
+                outputs = {name: Arrays({**value, CALL: np.array([numbers["round"], numbers["base"]])}) for name, value in outputs.items()}
+            self.senders.coded(task, inputs, numbers, outputs)
+        self._note(op, task, digests, inputs, numbers, outputs)
+        return outputs, gives
+
+    def _note(
+        self, op: str, task: str, digests: Mapping[str, int], inputs: Mapping[str, Any], numbers: Mapping[str, Any], outputs: Mapping[str, Any]
+    ) -> None:
+        """digests: of the inputs before the op."""
+        match op:
+            case "train":
+                self._slots[task] = int(numbers["slot"])
+                if digests["weights"] not in self._references:
+                    self.violations.append(f"{task} trains in round {numbers['round']} from a model that the root has not made")
+            case "accumulate_coded":
+                self._sums[digest_of(outputs["sum"])] = (*self._sums[digests.get("sum", 0)], digests["add"])
+            case "apply_sum":
+                self._steps[digest_of(outputs["weights"])] = RootStep(digests["weights"], self._sums[digests["sum"]])
+            case "code_change":
+                self._references[digest := digest_of(outputs["reference"])] = digests["weights"]
+                dropped = self.form.vector(inputs["weights"]).astype(np.float64) - self.form.vector(outputs["reference"])
+                self._steps.setdefault(digest, RootStep(digests["weights"], (), dropped))
+
+    def saved(self, task: str, machine: Machine, blobs: Mapping[str, memoryview]) -> None:
+        """A task's own Save is on a disk with these blobs."""
+        for residual in parts_of(machine, Residual):
+            self.senders.saved(task, residual, blobs)
+        self.receipts = next(parts_of(machine, Receipts), self.receipts)
+
+    def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
+        """Compare the final weights of a finished job with its history and the senders' books. status: as fogctl prints it."""
+        final = self.decode(weights)
+        steps, at = list[RootStep](), digest_of(final)
+        while at in self._steps and len(steps) < len(self._steps):  # a round without updates can lead back to its own weights
+            steps.append(self._steps[at])
+            at = steps[-1].before
+        means = [step.updates for step in reversed(steps) if step.updates]
+        if at != self._first or len(means) != len(status["history"]):
+            return Verdict(
+                [*self.violations, f"the final weights lead back through {len(means)} means, and not to the first ones"], False, frozenset()
+            )
+        violations, moved = list(self.violations), np.zeros(())
+        for record, digests in zip(status["history"], means, strict=True):
+            updates = [self.senders.updates[digest] for digest in digests]
+            own = sorted(self._slots[once.task] for once in updates if once.round == record["round"])
+            if (len(own), sum(map(examples, own))) != (record["updates"], record["examples"]):
+                violations.append(f"round {record['round']}: the history says {record['updates']} updates; slots {own} are in it")
+            ages = [record["round"] - once.round for once in updates]
+            shares = [examples(self._slots[once.task]) * (1 + age) ** -self._stragglers.staleness for once, age in zip(updates, ages, strict=True)]
+            moved = moved + np.average([once.decoded for once in updates], axis=0, weights=shares)
+        way = self.form.vector(final).astype(np.float64) - self.form.vector(self.first_arrays()) + sum(step.dropped for step in steps)
+        if (error := np.linalg.norm(way - moved) / np.linalg.norm(moved)) > TOLERANCE:
+            violations.append(f"the final weights differ by {error:.3g} from the sum of the rounds' means")
+        dropped = [norm for step in steps if (norm := float(np.linalg.norm(step.dropped))) > TOLERANCE]  # the others are rounding
+        passed = {step.before for step in steps}
+        bases = {digest for digest, source in self._references.items() if source in passed}
+        violations += self.senders.verify(Counter(digest for digests in means for digest in digests), bases, self.receipts, dropped)
+        wanted = len(list(slots))
+        return Verdict(violations, all(len(digests) == wanted for digests in means), frozenset())
+
+
+def parts_of(state: object, kind: type[_Part]) -> Iterator[_Part]:
+    """The values of this type among the fields of a machine, at any depth of structs."""
+    if isinstance(state, kind):
+        yield state
+    elif isinstance(state, Struct):
+        for value in astuple(state):
+            yield from parts_of(value, kind)
