@@ -1,12 +1,15 @@
-"""reference/features.md: which training method has which feature, found by validating a small job for each pair."""
+"""reference/features.md: which training method has which feature, found by validating a small job for each pair, and the features' conflicts."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any, Final
 
 from fog_common.errors import ConfigError
 from fog_learning.core.registry import METHODS
+from fog_learning.features import table
+from fog_learning.features.feature import Conflict
 from fog_learning.validation.job_reader import job_from
 from fog_learning.validation.startable import check_startable
 from tools.reference import markdown
@@ -16,8 +19,12 @@ Spec = dict[str, Any]
 INTRODUCTION: Final = """# Methods and features
 
 Each cell is the answer of `fogctl validate` for a small job with that method and that one feature. The [method's page](../methods/index.md) says
-which forms of a feature it has. Some features exclude each other, and `validate` says so.
+which forms of a feature it has. Some features also [exclude each other](#conflicts).
 `marl` learns from an environment instead of a data set, and has none of these."""
+CONFLICTS: Final = """## Conflicts
+
+`fogctl validate` refuses a job that has a feature together with one of the settings in its table. Some rows hold only for certain values, or beside
+a further key. A conflict is listed under one of its two features. A [method](../methods/index.md) may have further limits."""
 
 _JOB: Final[Spec] = {"name": "pair", "model": {"name": "mlp", "hidden": [16, 16]}, "data": {"name": "digits"}, "nodes": {"count": 6}}
 _PERSONALISED: Final[Spec] = {"evaluation": {"where": "federated"}}
@@ -96,3 +103,21 @@ def page() -> Iterator[str]:
                 reasons.setdefault((name, reason), []).append(column.lower().replace("learner", "Learner"))
     rows = [(f"`{name}`", ", ".join(columns), markdown.text(f"{why[:1].upper()}{why[1:]}.")) for (name, why), columns in reasons.items()]
     yield markdown.table(("Method", "Lacks", "Reason"), rows)
+    yield from _conflicts()
+
+
+def _conflicts() -> Iterator[str]:
+    yield CONFLICTS
+    settings: dict[str, dict[str, list[str]]] = {}  # title -> reason -> settings
+    for feature in table.FEATURES:
+        for conflict in feature.conflicts:
+            settings.setdefault(feature.title, {}).setdefault(_reason(conflict), []).append(f"`{conflict.setting}`")
+    for title, by_reason in sorted(settings.items()):
+        yield f"### {title}"
+        yield markdown.table(("Conflicts with", "Reason"), [(", ".join(each), reason) for reason, each in by_reason.items()])
+
+
+def _reason(conflict: Conflict) -> str:
+    """Return the reason for any job, without a remedy that only says to remove something."""
+    reason = re.sub(r"; remove (it|the key|the section|one of the two)$", "", conflict.reason)
+    return markdown.text(re.sub(r"(method )?\$method", "the method", reason).replace("$rule", "a robust rule"))

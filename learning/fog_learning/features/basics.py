@@ -137,8 +137,13 @@ def check_named_model(job: JobFile) -> None:
         check_model(job.model)
 
 
+def check_plan(job: JobFile) -> None:
+    """Check the section `method` against the type of its plan."""
+    plan_of(job)
+
+
 def check_model_source(job: JobFile) -> None:
-    method, _ = plan_of(job)  # a wrong key of the section `method` is the first error of its step
+    method = method_of(job)
     if (method.serves or method.registered) == ("registry" in job.model):
         return
     if "registry" in job.model:

@@ -101,7 +101,7 @@ FEATURE: Final = Feature(
     wording=AT_SETTING,
     idle=_idle,
     rules=(
-        Conflict("aggregation", "rules that compare updates value by value need the codec none, float16 or quantize", details=_incomparable),
+        Conflict("aggregation", "rules that compare updates value by value need none, float16, quantize or auto for `up`", details=_incomparable),
         _check_rounding,
         Conflict(
             "stragglers.late: accept",

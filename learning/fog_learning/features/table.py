@@ -52,6 +52,7 @@ def _check_refused(job: JobFile) -> None:
 
 
 METHOD_STEP: Final[Step] = (
+    basics.check_plan,
     basics.check_model_source,
     anomalies.check_unused,
     anomalies.FEATURE,
@@ -92,7 +93,7 @@ STEPS: Final[tuple[Step, ...]] = (
     (pretrained.check_other_models, pretrained.FEATURE),
     METHOD_STEP,
     (metrics.FEATURE, metrics.check_learner_metrics),
-    (checkpoints.FEATURE, basics.with_shape, basics.with_count, check_groups, views.FEATURE),
+    (basics.check_plan, checkpoints.FEATURE, basics.with_shape, basics.with_count, check_groups, views.FEATURE),
 )
 """A job is refused with its first error. To list all problems, `validate` goes on with the next step, so no step may rely on an earlier one."""
 
