@@ -21,11 +21,9 @@ from typing import Any, Final
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Blob, Command, Handle, OpNumbers, Ref, Run, Tag
 from fog_learning.core.round_settings import OptimizerSettings
 from fog_learning.job.aggregation import Aggregation
-from fog_learning.job.ineffective_keys import refuse_idle
 from fog_learning.job.sections import JobFile
 
 BATCH: Final = 32
@@ -142,23 +140,6 @@ class ServerStrategy(Struct):
 
 def _keeps(mean: Run) -> bool:
     return mean.op == "combine" and mean.numbers["rule"] == "each"
-
-
-def check_strategy(job: JobFile, plan: OptimizerSettings) -> None:
-    """ConfigError for keys that do not go with the job's strategy or server optimiser."""
-    custom, optimizer = job.strategy is not UNSET, plan.server_optimizer != "none"
-    if job.averaging.rule == "each" and not custom:
-        raise ConfigError(
-            "aggregation: each keeps every update for the job's `strategy`, and this job has none; use mean, which gives the same model"
-        )
-    if job.compression is not None and (custom or optimizer):
-        key, what = ("strategy", "a strategy") if custom else ("method.server_optimizer", "a server_optimizer")
-        if job.compression.up == "sign":
-            raise ConfigError(f"{key}: compression.up: sign moves each weight by compression.step; remove one of the two")
-        if job.compression.down == "union":
-            raise ConfigError(f"compression.down: {what} also changes weights that no update touches, so union saves little; name another codec")
-    for unread in plan.idle_optimizer_keys():
-        refuse_idle(plan, "method", unread.keys, unread.why)
 
 
 def take(rules: Aggregation, update: tuple[Ref, float], like: Ref, total: Handle, tag: Tag, without: str = "") -> Run:

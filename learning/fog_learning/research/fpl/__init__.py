@@ -1,1 +1,1 @@
-"""Flexible parallel learning: the descriptor in `method.py`. The protocol is `protocols/vertical`."""
+"""Flexible parallel learning: the descriptor in `method.py`. The protocol is `research/vertical`."""
