@@ -1,6 +1,6 @@
 """The coordinator as a pure state machine: events in, effects out, time is an argument. Run live by `shell`, in virtual time by the simulator.
 
-Call a handler, then perform what `take()` returns, in order: a `Record` is durable before the `Tell`s behind it leave. Call
+Call a handler, then perform what `take()` returns, in order: a `JournalRecord` is durable before the `Tell`s behind it leave. Call
 `on_timer(now)` when `next_timer()` is reached. `now`: seconds of one clock that never goes back, also not over restarts; `wall` has the date.
 Requests of people are answered above the core, by fog_coordinator.routing.requests.
 """
@@ -38,14 +38,12 @@ from fog_coordinator.serving.ingress import Ingress
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.debug_trace import Story, worker_lines
 from fog_coordinator.state.disk_status import Storage
-from fog_coordinator.state.effects import Answer, Effect, Row, ShareResult, Tables, Tell
+from fog_coordinator.state.effects import Answer, Effect, ShareResult, Tables, Tell
 from fog_coordinator.state.invariants import violations
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.jobs.job_table import Check, JobTable
-from fog_coordinator.state.jobs.worker_reports import Ending
+from fog_coordinator.state.jobs.job_table import Check
 from fog_coordinator.state.node_lists import with_nodes
 from fog_coordinator.state.nodes.node import Node
-from fog_coordinator.state.nodes.node_table import Registry
 from fog_coordinator.state.nodes.unknown_nodes import Strangers
 from fog_coordinator.state.retraining import LoopTable
 from fog_coordinator.state.term import Term
@@ -58,6 +56,11 @@ from fog_coordinator.telemetry.stats_relay import StatsRelay
 
 
 class Core:
+    """The whole coordinator without I/O. It owns the state and the parts that decide, and passes each event on to them.
+
+    The `on_…` methods take events of nodes and timers. The methods under "requests" make the changes that `api/` has checked.
+    """
+
     def __init__(
         self,
         nonce: str,
@@ -90,17 +93,18 @@ class Core:
         self.operators, self.callers = Operators(operators), Callers(nonce, credentials, self.wall)
         read, self.aside = readable(tables or {})
         """aside: what of the journal cannot be read, for a person."""
-        self.audit = Audit(body for _, body in read.get("audit", []))
-        self._fleet_state = FleetState(nonce, read, rules, self.check, secret, nodes, credentials)
-        self.files = Holdings(files or MemoryFiles(), self._fleet_state.desk.files_of, self._fleet_state.out, credentials)
+        fleet_state = self._fleet_state = FleetState(nonce, read, rules, self.check, secret, nodes, credentials)
+        self.registry, self.book, self.ending = fleet_state.registry, fleet_state.book, fleet_state.ending
+        self.audit = Audit((body for _, body in read.get("audit", [])), fleet_state.out)
+        self.files = Holdings(files or MemoryFiles(), fleet_state.desk.files_of, fleet_state.out, credentials)
         if self.aside:  # the rows that cannot be read may claim any file
             self.files.claims.append(self.files.store.names)
-        self.models, self.broker_users, self.revocations = self._fleet_state.models, self._fleet_state.broker_users, self._fleet_state.revocations
+        self.models, self.broker_users, self.revocations = fleet_state.models, fleet_state.broker_users, fleet_state.revocations
         for name in operators or ():
             self.broker_users.admit(name, "operator")
         for name, record in self.registry.records.items():
             self.broker_users.admit(name, "device" if record.device else "node")
-        self.job_keys = self._fleet_state.desk.keys
+        self.job_keys = fleet_state.desk.keys
         all_jobs_read = len(self.book) == len((tables or {}).get("jobs", []))
         keep = rules.keep if all_jobs_read else None  # a job that cannot be read may use any version
         self.registrar = Registrar(
@@ -110,23 +114,23 @@ class Core:
             self.files,
             self.audit,
             self.operators,
-            self._fleet_state.out,
+            fleet_state.out,
             keep=keep,
-            on_export=self._fleet_state.export_changed,
+            on_export=fleet_state.export_changed,
         )
         self.files.claims.append(lambda: project_digests(self.book, self.models))
-        self.loops = LoopTable(read, self._fleet_state.out)
+        self.loops = LoopTable(read, fleet_state.out)
         self.files.claims.append(self.loops.digests)
-        self._settling = Settling(self._fleet_state)
-        self._watchdog = Watchdog(self._fleet_state)
+        self._settling = Settling(fleet_state)
+        self._watchdog = Watchdog(fleet_state)
         self.director = self._watchdog.director
-        self._intake = Intake(self._fleet_state, self._watchdog)
+        self._intake = Intake(fleet_state, self._watchdog)
         self._strangers = Strangers(rules.resend_s)
-        self.adoption = Adoption(self._fleet_state)
-        self.log_relay = LogRelay(nonce, self._fleet_state.out)
-        self.stats_relay = StatsRelay(self._fleet_state.out)
-        self.ingress = Ingress(self._fleet_state, self.operators)
-        self.enrolments = Enrolments(self._fleet_state, read, self.audit, self.operators, self.admit, self.wall)
+        self.adoption = Adoption(fleet_state)
+        self.log_relay = LogRelay(nonce, fleet_state.out)
+        self.stats_relay = StatsRelay(fleet_state.out)
+        self.ingress = Ingress(fleet_state, self.operators)
+        self.enrolments = Enrolments(fleet_state, read, self.audit, self.operators, self.admit, self.wall)
         self._story = Story()
         self._measure_at: float | None = None
 
@@ -134,18 +138,6 @@ class Core:
     def storage_problems(self) -> tuple[str, ...]:
         """Of the journal or the disk, and of the shared store."""
         return tuple(filter(None, (self.storage.problem, self.files.problem)))
-
-    @property
-    def registry(self) -> Registry:
-        return self._fleet_state.registry
-
-    @property
-    def book(self) -> JobTable:
-        return self._fleet_state.book
-
-    @property
-    def ending(self) -> Ending:
-        return self._fleet_state.ending
 
     # -- events ----------------------------------------------------------------------------
 
@@ -236,11 +228,11 @@ class Core:
         return self._fleet_state.unsent(now, name, size_bytes, limit_bytes)
 
     def expects(self, job: str, task: str, node: str) -> str | None:
-        """As accounts.results.refusal."""
+        """As jobs.result_checks.refusal."""
         return refusal(self.book.get(job), task, node)
 
     def misfit(self, now: float, result: Result, models: Mapping[int, Buffer | None], why: str = "") -> str:
-        """Why a result that is waited for does not fit its job, which fails by that; '' if it fits. models: see accounts.results.unfit.
+        """Why a result that is waited for does not fit its job, which fails by that; '' if it fits. models: see jobs.result_checks.unfit.
         why: a reason that the caller has found."""
         entry = self.book[result.job]
         why = why or unfit(now, entry, result.why, result.numbers, result.history, models)
@@ -273,8 +265,8 @@ class Core:
         done.numbers = {name: value for name, value in numbers.items() if isfinite(value)}
         done.digest, done.kept = digest, dict(kept)
         self.registrar.on_result(now, entry, files)
-        running = {name for name in done.participants() if (node := self.registry.get(name)) is not None and node.online and job in node.workers}
         if not why:
+            running = {name for name in done.participants() if (node := self.registry.get(name)) is not None and node.online and job in node.workers}
             self.ending.add(now, job, running)
         self._fleet_state.end(now, done, done.ends_as(why), with_nodes(why, done.owners) or done.stop)
         judge(now, entry, self._fleet_state)
@@ -382,8 +374,7 @@ class Core:
 
     def remove_node(self, now: float, name: str) -> None:
         self._story.add(now, "remove", name)
-        for row in self.registry.remove(name):
-            self._fleet_state.out.write(row)
+        self._fleet_state.out.write(*self.registry.remove(name))
 
     def fail(self, now: float, name: str, why: str) -> None:
         """End a job whose handling meets a fault of the coordinator again and again."""
@@ -421,11 +412,6 @@ class Core:
     def revoke(self, now: float, name: str, operator: str) -> None:
         self._story.add(now, "revoke", name)
         revoking.revoke(now, name, operator, self._fleet_state, self._watchdog)
-
-    def note(self, row: Row | None) -> None:
-        """A row of the audit log."""
-        if row is not None:
-            self._fleet_state.out.write(row)
 
     def placement(self, job: Job) -> Placement:
         """The job's table, as nodes are told."""

@@ -23,10 +23,9 @@ from fog_coordinator.planning import planner
 from fog_coordinator.registry.lineage import inherited_account
 from fog_coordinator.registry.projects import check_files
 from fog_coordinator.serving.lifecycle import check_service
-from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job import Job, new_job
 from fog_learning.job.flower import as_submitted
 from fog_learning.job.sections import job_spec
-from fog_learning.validation.job_reader import rounds_of
 
 MAX_SPEC_BYTES: Final = 64 * 1024
 MAX_WAITING: Final = 1000
@@ -55,20 +54,8 @@ def submit(core: Core, now: float, user: str, id: str, question: SubmitJob) -> S
         raise Refused(f"a job named {file.name!r} is {live.state.replace('_', ' ')}; cancel it, wait for its end, or choose another name")
     if sum(job.state not in ENDED for job in core.book.jobs) >= MAX_WAITING:
         raise Refused(f"{MAX_WAITING} jobs have not ended yet; cancel some first")
-    job = Job(
-        id=_free_id(core, file.name, user),
-        name=file.name,
-        user=user,
-        token=token,
-        spec=job_spec(file),
-        files=files,
-        method=method.name,
-        root_role=method.root,
-        lockstep=method.lockstep,
-        rounds=rounds_of(file),
-        submitted_at=now,
-        order=0,
-    )
+    job = new_job(file, method, job_spec(file), id=_free_id(core, file.name, user), user=user, token=token, submitted_at=now)
+    job.files = files
     job.heed(file, method)
     job.inputs = inherited_inputs(file, core.models)
     job.weights = inherited_base(file, core.models)

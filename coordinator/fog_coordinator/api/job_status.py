@@ -9,6 +9,7 @@ from itertools import accumulate, islice
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import RoundRecord
 from fog_common.transfer.number_sets import bits
@@ -37,9 +38,10 @@ from fog_coordinator.placement.tree import heads_with_data
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.history import ClosedRound
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_table import Entry
 from fog_coordinator.state.jobs.job_warnings import warning_lines
 from fog_coordinator.state.jobs.privacy_spent import job_privacy
-from fog_coordinator.state.jobs.worker_reports import worker_of
+from fog_coordinator.state.jobs.worker_reports import worker_of, workers_of
 from fog_coordinator.state.node_lists import mistakes
 from fog_coordinator.telemetry.idle_nodes import idle_lines
 from fog_learning.core.class_counts import class_totals, confusion, consistent, counts_of, in_one_form
@@ -79,6 +81,12 @@ LINGER_S = 300.0
 # -- jobs ----------------------------------------------------------------------------------
 
 
+def named_job(core: Core, name: str) -> Job:
+    if name not in core.book:
+        raise ConfigError(f"job {name!r}: {config.suggest(name, sorted(core.book.names), 'job') if len(core.book) else 'there are no jobs yet'}")
+    return core.book[name].job
+
+
 def summary(core: Core, now: float, job: Job, whole: bool = False) -> JobSummary:
     """whole: with all nodes of a serving job."""
     serving = serving_shown(core, job)
@@ -113,6 +121,7 @@ def is_recent(job: Job, now: float) -> bool:
 
 def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
     entry, sent = core.book[job.id], job.sent()
+    records = [item.record for item in entry.history.after(0)]
     short = summary(core, now, job, whole=True)
     slots = dict(sorted((seat.slot, seat.node) for seat in job.seats if seat.slot >= 0))
     averaged = peer_models(job, slots)
@@ -124,7 +133,7 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         user=job.user,
         sealed=job.sealed,
         privacy=job_privacy(entry),
-        wall_s=job.age_s(job.ended_at if job.ended_at is not None else now),
+        wall_s=job.wall_s(now),
         refused=job.refused,
         problems=(
             *job.problems,
@@ -138,15 +147,15 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         watching=tuple(name for name in job.watching if (node := core.registry.get(name)) and node.online) if job.state in PLACED else (),
         tasks=_tasks(core, job),
         history=tuple(_round(item, sums[item.record.round], short.headline, slots) for item in _page(entry.history.after(after))),
-        metrics=without_parts(job.numbers) if averaged else _metrics(core, job),  # no figure of one peer's model may pass for the result's
+        metrics=without_parts(job.numbers) if averaged else _metrics(job, records),  # no figure of one peer's model may pass for the result's
         bytes=SentBytes(up=sent.up, down=sent.down, d2d=sent.d2d, cast=sent.cast, ctl=sent.ctl, total=sent.payload, ideal=job.ideal_bytes()),
-        byte_parts=_byte_parts(core, job),
+        byte_parts=_byte_parts(entry, records),
         link_bytes=link_bytes(core, job),
         transfers=transfers(core, job),
         warnings=warning_lines(job),
         energy_j=job.energy(),
         slots_move=any(seat.roams for seat in job.seats),
-        step_bytes=_step_bytes(core, job),
+        step_bytes=_step_bytes(entry, records),
         plan=plans.report(job, entry.history, sums),
         sources=sources(entry),
         contributions=contributions(core, entry),
@@ -164,15 +173,15 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         module=job.module,
         heads_with_data=heads_with_data(job),
         rows_stay=rows_stay(job, core.registry) if job.state in PLACED else (),
-        rows_moved=rows_moved(job, [item.record for item in entry.history.after(0)]),
+        rows_moved=rows_moved(job, records),
     )
 
 
-def _byte_parts(core: Core, job: Job) -> ByteParts:
-    entry = core.book[job.id]
+def _byte_parts(entry: Entry, records: Sequence[RoundRecord]) -> ByteParts:
+    job = entry.job
     parts: dict[str, int] = {use: int(entry.tally.sums.get(name, 0.0)) for use, name in SENT_AS.items()}
     try:
-        dense = plans.dense_bytes(job, entry.file, [item.record for item in entry.history.after(0)])
+        dense = plans.dense_bytes(job, entry.file, records)
     except ConfigError:
         dense = None
     return ByteParts(**parts, unknown=max(0, job.sent().payload - sum(parts.values())), saved=int(entry.tally.sums.get(SAVED, 0.0)), dense=dense)
@@ -188,12 +197,12 @@ def _keys_without_effect(core: Core, job: Job) -> list[str]:
         return []
 
 
-def _step_bytes(core: Core, job: Job) -> StepBytes | None:
+def _step_bytes(entry: Entry, records: Sequence[RoundRecord]) -> StepBytes | None:
     try:
-        file = core.book[job.id].file
+        file = entry.file
     except ConfigError:
         return None
-    return plans.step_bytes(job, file, [item.record for item in core.book[job.id].history.after(0)])
+    return plans.step_bytes(entry.job, file, records)
 
 
 def current_round(core: Core, job: Job) -> int:
@@ -250,22 +259,16 @@ def _troubles(core: Core, job: Job) -> list[str]:
     if job.state in ENDED:
         return []
     found: list[tuple[str, str]] = []
-    for name in sorted(job.participants()):
-        worker = worker_of(job, core.registry.get(name))
-        if worker is not None and worker.problems and worker.phase != "exited" and worker.waited_s is None:
+    for name, worker in workers_of(job, core.registry).items():
+        if worker.phase != "exited" and worker.waited_s is None:
             found += [(name, text) for text in worker.problems if f"{name}: {text}" not in job.problems]
     return mistakes(found)
-
-
-def notes(core: Core, job: Job) -> dict[str, str]:
-    """Notes of a job's tasks on how they work; '' = no notes."""
-    return {seat.task: _task(core, job, seat, 0).note for seat in job.seats}
 
 
 def _tasks(core: Core, job: Job) -> tuple[TaskShown, ...]:
     history = core.book[job.id].history
     last = _last_rounds(history.after(0), [seat.slot for seat in job.seats if seat.slot >= 0])
-    return tuple(_task(core, job, seat, last.get(seat.slot, 0) if seat.slot >= 0 else history.newest) for seat in job.seats)
+    return tuple(task_shown(core, job, seat, last.get(seat.slot, 0) if seat.slot >= 0 else history.newest) for seat in job.seats)
 
 
 def _last_rounds(rounds: Sequence[ClosedRound], slots: Sequence[int]) -> dict[int, int]:
@@ -283,7 +286,7 @@ def _last_rounds(rounds: Sequence[ClosedRound], slots: Sequence[int]) -> dict[in
     return last
 
 
-def _task(core: Core, job: Job, seat: Seat, last_round: int) -> TaskShown:
+def task_shown(core: Core, job: Job, seat: Seat, last_round: int) -> TaskShown:
     """last_round: shown for a task that reports none, because it has ended, starts again, or its node is away."""
     worker: WorkerState | None = None if job.state in ENDED else worker_of(job, core.registry.get(seat.node))
     state = next((state for state in worker.tasks if state.task == seat.task), None) if worker is not None else None
@@ -336,10 +339,10 @@ def _absent(record: RoundRecord, slots: dict[int, str]) -> Iterator[int]:
     return (slot for slot in bits(rest) if slot in slots)
 
 
-def _metrics(core: Core, job: Job) -> dict[str, float]:
+def _metrics(job: Job, records: Sequence[RoundRecord]) -> dict[str, float]:
     last: dict[str, float] = {}
-    for item in core.book[job.id].history.after(0):
-        last.update(item.record.numbers)
+    for record in records:
+        last.update(record.numbers)
     return without_parts({**last, **job.numbers})
 
 

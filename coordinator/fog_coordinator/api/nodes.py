@@ -6,6 +6,8 @@ from collections.abc import Callable
 
 import msgspec
 
+from fog_common import config
+from fog_common.errors import ConfigError
 from fog_common.wire.api.fleet import NodeDetails, NodeSummary, WorkerShown
 from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.clocks import AGREE_S, lead_text
@@ -89,6 +91,13 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
         link=node.link,
         rights=node.record.allowed if node.record is not None else None,
     )
+
+
+def named_node(core: Core, name: str) -> Node:
+    node = core.registry.get(name)
+    if node is None:
+        raise ConfigError(f"node {name!r}: {config.suggest(name, [node.node for node in core.registry], 'node')}")
+    return node
 
 
 def tasks_on(core: Core, name: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""The whole fleet on one screen: the reply to `top`. Pure; changes nothing."""
+"""The whole fleet at a glance: the replies to `top` and to `ping`. Pure; changes nothing."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ from typing import Final
 import msgspec
 
 from fog_common.privacy.error_bar import metric_names
-from fog_common.wire.api.fleet import PlaneBytes, Top, TopJob, TopNode
+from fog_common.wire.api.fleet import PlaneBytes, Pong, Top, TopJob, TopNode
 from fog_coordinator.api import job_status
+from fog_coordinator.api.nodes import clock_lead_s, node_troubles
 from fog_coordinator.api.sources import extremes
 from fog_coordinator.core import Core
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.node_lists import merged
 from fog_coordinator.state.nodes.node import Node
 
 MAX_JOBS: Final = 50
@@ -30,6 +32,32 @@ def overview(core: Core, now: float) -> Top:
         nodes=tuple(_node(live, node) for node in core.registry),
         jobs=tuple(_job(core, now, job) for job in jobs[:MAX_JOBS]),
         jobs_hidden=max(0, len(jobs) - MAX_JOBS),
+    )
+
+
+def ping(core: Core, now: float, user: str) -> Pong:
+    return Pong(
+        now=now,
+        nonce=core.nonce,
+        version=core.version,
+        started_at=core.started_at,
+        nodes=len(core.registry),
+        nodes_online=sum(node.online for node in core.registry),
+        jobs_active=len(core.book.live),
+        denied=core.denied,
+        unknown=tuple(f"{node.node} {text}" for node in core.registry for text in core.adoption.unknown(node)),
+        open=tuple(name for name, there in (("nodes", not core.registry.records.open), ("operators", not core.operators.open)) if not there),
+        clocks={node.node: round(lead_s, 1) for node in core.registry if (lead_s := clock_lead_s(core, node)) is not None},
+        disk=next(iter(core.storage_problems), ""),
+        role=core.operators.role(user),
+        troubles=(
+            *core.storage_problems,
+            *core.aside,
+            *core.broker_users.troubles(now),
+            *core.files.troubles(),
+            *core.models.troubles(),
+            *merged([*((node.node, text) for node in core.registry for text in node_troubles(core, now, node)), *core.senders.troubles(now)]),
+        ),
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from math import isfinite
+from math import isfinite, nan
 from typing import Final
 
 from msgspec import UNSET
@@ -63,14 +63,10 @@ def last_number(history: History, name: str) -> float | None:
     return None
 
 
-def best_round(entry: Entry, among: Collection[int] | None = None) -> int | None:
+def best_round(entry: Entry, among: Collection[int] | None) -> int | None:
     """The first round with the best value of the most important number; None if it was never measured. among: rounds that count; None: all."""
-    figures = headline(entry)
-    best: tuple[float, int] | None = None
-    for item in entry.history.after(0) if figures else ():
-        value = item.record.numbers.get(figures[0].name)
-        if among is not None and item.record.round not in among:
-            continue
-        if value is not None and isfinite(value) and (best is None or (value > best[0] if figures[0].better == "more" else value < best[0])):
-            best = (value, item.record.round)
-    return None if best is None else best[1]
+    if not (figures := headline(entry)):
+        return None
+    records = (item.record for item in entry.history.after(0) if among is None or item.record.round in among)
+    values = {record.round: value for record in records if isfinite(value := record.numbers.get(figures[0].name, nan))}
+    return (max if figures[0].better == "more" else min)(values, key=values.__getitem__, default=None)

@@ -40,20 +40,19 @@ from fog_common.telemetry.metrics import (
 from fog_common.wire.api.states import ENDED, JOB_STATES, NODE_STATES
 from fog_common.wire.clocks import AGREE_S
 from fog_common.wire.control.link_report import DOWNLOADED, LINK_RECEIVED, LINK_SENT
-from fog_common.wire.control.messages import TaskState, WorkerState
+from fog_common.wire.control.messages import TaskState
 from fog_common.wire.serving.monitoring import MonitorState
 from fog_coordinator.api import job_status, plans
 from fog_coordinator.api.nodes import clock_lead_s
 from fog_coordinator.api.primary_metrics import headline, last_number
 from fog_coordinator.api.sources import sources
 from fog_coordinator.core import Core
-from fog_coordinator.state.counters import by_plane
 from fog_coordinator.state.jobs.history import History
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import Entry
 from fog_coordinator.state.jobs.privacy_spent import job_privacy
 from fog_coordinator.state.jobs.serving_reports import serving_state
-from fog_coordinator.state.jobs.worker_reports import READY
+from fog_coordinator.state.jobs.worker_reports import READY, workers_of
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
 from fog_learning.compression.auto.ladder import ROUNDS
@@ -200,7 +199,7 @@ class Exporter:
     # -- jobs ------------------------------------------------------------------------------
 
     def _job(self, samples: Samples, now: float, job: Job, fresh: set[str]) -> None:
-        core, name = self._core, (job.id,)
+        core = self._core
         history = core.book[job.id].history
 
         def add(metric: str, value: float | None, *labels: str) -> None:
@@ -209,7 +208,7 @@ class Exporter:
 
         add("fog_job_state", 1.0, job_status.shown_state(core, job))
         add("fog_job_view", float(job.view))
-        add("fog_job_wall_seconds", job.age_s(job.ended_at if job.ended_at is not None else now) if job.started_at is not None else None)
+        add("fog_job_wall_seconds", job.wall_s(now) if job.started_at is not None else None)
         newest = history.rounds.get(history.newest)
         if job.serves:  # without rounds it cannot stall
             add_serving(samples, core.book[job.id], core.registry, fresh)
@@ -234,12 +233,12 @@ class Exporter:
             add("fog_job_source_adds", each.adds, each.name)
             add("fog_job_source_share", each.share, each.name)
         kept = core.book[job.id].kept
-        sent, sums = by_plane(kept.sent), kept.sums
+        sums = kept.sums
         for plane in PLANES:
             for direction in DIRECTIONS:
-                count = sent[plane] if direction == "sent" else sums.get(f"received_bytes/{plane}", 0.0)
+                count = float(getattr(kept.sent, plane)) if direction == "sent" else sums.get(f"received_bytes/{plane}", 0.0)
                 if count:
-                    samples.setdefault("fog_job_bytes_total", []).append(((*name, plane, direction), count))
+                    add("fog_job_bytes_total", count, plane, direction)
                 add("fog_job_messages_total", sums.get(f"{direction}_messages_{plane}"), plane, direction)
         for direction, counter in (("sent", LINK_SENT), ("received", LINK_RECEIVED), ("downloaded", DOWNLOADED)):
             add("fog_job_link_bytes_total", sums.get(counter), direction)
@@ -264,17 +263,12 @@ class Exporter:
             self._workers(samples, job, fresh)
 
     def _workers(self, samples: Samples, job: Job, fresh: set[str]) -> None:
-        core = self._core
         root: TaskState | None = None
         home = ""
         rounds: dict[tuple[str, str], int] = {}
-        workers: dict[str, WorkerState] = {}
-        for name in sorted(job.participants() & fresh):
-            node = core.registry.get(name)
-            worker = node.workers.get(job.id) if node is not None else None
-            if worker is not None and worker.phase == READY:
-                workers[name] = worker
-                add_worker(samples, job.id, name, worker.gauges)
+        workers = {name: worker for name, worker in workers_of(job, self._core.registry, job.participants() & fresh).items() if worker.phase == READY}
+        for name, worker in workers.items():
+            add_worker(samples, job.id, name, worker.gauges)
         if job.serves:
             return
         states = {(name, state.task): state for name, worker in workers.items() for state in worker.tasks if state.since}

@@ -19,7 +19,8 @@ from fog_common.wire.types import LARGEST
 from fog_coordinator.core import Core
 from fog_coordinator.placement.eligible import Refusal, absent
 from fog_coordinator.serving.members import applicants
-from fog_coordinator.serving.rollout_text import chain_text, rollout_line
+from fog_coordinator.serving.rollout_text import rollout_line
+from fog_coordinator.serving.split_choice import chain_text
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_coordinator.state.jobs.worker_reports import READY, REFUSED, worker_of

@@ -6,13 +6,16 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from fog_common.errors import Refused
-from fog_common.wire.api.fleet import TreeEntry
-from fog_common.wire.api.states import UNKNOWN
-from fog_coordinator.api import job_status
+from fog_common.errors import ConfigError, Refused
+from fog_common.wire.api.fleet import TreeEntry, TreeReply
+from fog_common.wire.api.requests import ReadTree
+from fog_common.wire.api.states import ENDED, UNKNOWN
+from fog_coordinator.api.job_status import named_job, task_shown
+from fog_coordinator.api.usage import by_node
 from fog_coordinator.core import Core
 from fog_coordinator.jobs.admission import trial
 from fog_coordinator.placement import simple, tree
+from fog_coordinator.placement.auto_tree import explain_tree
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
@@ -20,26 +23,35 @@ from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile, Nodes, Topology
 
 
+def read_tree(core: Core, now: float, question: ReadTree) -> TreeReply:
+    if question.job and question.spec is not None:
+        raise ConfigError("spec: either a job or a job file, not both")
+    if question.spec is not None:
+        file, method = core.check(question.spec)
+        job = _dry_run(core, file, method)
+        return TreeReply(now=now, job=file.name, nodes=tuple(of_seats(core, job.seats)), explanation=explain_tree(job, file, core.registry))
+    if not question.job:
+        return TreeReply(now=now, job="", nodes=tuple(of_fleet(core)))
+    job = named_job(core, question.job)
+    why = explain_tree(job, core.book[job.id].file, core.registry) if job.seats and job.state not in ENDED else ()
+    return TreeReply(now=now, job=job.id, nodes=tuple(of_job(core, job)), usage=by_node(core, job), explanation=why)
+
+
 def of_job(core: Core, job: Job) -> list[TreeEntry]:
     """One entry per task, parents before children; before the job is placed as it would be placed now."""
     if job.seats:
-        notes = job_status.notes(core, job)
+        notes = {seat.task: task_shown(core, job, seat, 0).note for seat in job.seats}
         return [replace(entry, note=notes[entry.id]) for entry in of_seats(core, job.seats)]
     entry = core.book[job.id]
-    return of_file(core, entry.file, entry.method, job.roster)
+    return [] if job.state in ENDED else of_seats(core, _dry_run(core, entry.file, entry.method, job.roster).seats)
 
 
-def tried(core: Core, file: JobFile, method: Method, slots: Sequence[str] = ()) -> Job:
+def _dry_run(core: Core, file: JobFile, method: Method, slots: Sequence[str] = ()) -> Job:
     """As it would be placed now, if no other job were there. slots: nodes that the job has already. Refused, with the reason, if it cannot be."""
     job = trial(file, method, core.registry, slots)
     if not job.seats:
         raise Refused(f"it could not run now: {job.why}")
     return job
-
-
-def of_file(core: Core, file: JobFile, method: Method, slots: Sequence[str] = ()) -> list[TreeEntry]:
-    """The entries of `tried`."""
-    return of_seats(core, tried(core, file, method, slots).seats)
 
 
 def of_fleet(core: Core) -> list[TreeEntry]:

@@ -1,27 +1,33 @@
-"""Waits of a job as sentences. The decisions are data (moves.waits, lifecycle.preflight); this module words them. Pure."""
+"""What a job waits for, as sentences for `job status`. Pure.
+
+The times come from the functions by which `moves/` acts (`recovery`, `finished_by`, `given_up_at`), so a sentence says what will happen.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_common.wire.api.states import ENDED, PAUSED, PREPARING, QUEUED, WAITING
+from fog_common.wire.api.states import ENDED, OFFLINE, PAUSED, PREPARING, QUEUED, WAITING
 from fog_common.wire.control.messages import TaskState
 from fog_common.wire.text import gist, listed
 from fog_coordinator.core import Core
-from fog_coordinator.moves.waits import Wait, waits_of
-from fog_coordinator.placement.eligible import UNHEARD, absent, barred, occupied
+from fog_coordinator.moves.live_workers import finished_by, given_up_at
+from fog_coordinator.moves.recovery import inherited_at, recovery
+from fog_coordinator.placement.eligible import UNHEARD, absent, barred, occupied, refusals, task_of
 from fog_coordinator.preflight.consistency import misfit
-from fog_coordinator.preflight.readiness import Lack, preflight
+from fog_coordinator.preflight.readiness import Lack, lacking, preflight
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import READY, task_state, worker_of
-from fog_coordinator.state.node_lists import grouped
+from fog_coordinator.state.node_lists import grouped, merged
 from fog_coordinator.state.nodes.node import Node
 
+MAX_REASONS: Final = 4
+"""Lines that say why other nodes do not take a task."""
 BRIEF_S: Final = 1.0
 """Length up to which a task's wait for another task is not told: in short rounds each heartbeat finds some, long over when they are read."""
 
@@ -55,7 +61,7 @@ def waits(core: Core, now: float, job: Job) -> list[Said]:
         return [Said(f"waiting for nodes: {job.why}", since=job.since)]
     if job.state == QUEUED:
         return [Said(f"queued{' to deliver its model' if job.stop else ''}: {job.why}", since=job.since)]
-    if job.serves:  # it waits for none of its nodes; api.servers tells of each
+    if job.serves:  # it waits for none of its nodes; api.serving_status tells of each
         return list(_of_unsent(core, job))
     if job.state == PREPARING:
         return [*_of_unsent(core, job), *_of_preflight(core, now, job)]
@@ -106,10 +112,10 @@ def _of_preflight(core: Core, now: float, job: Job) -> list[Said]:
 
 def _of_tasks(core: Core, now: float, job: Job) -> Iterator[Said]:
     """In the order of the table: what the coordinator waits for, else what a live task says itself."""
-    decided = {wait.task: wait for wait in waits_of(now, job, core.registry, core.rules, occupied(core.book.jobs, core.rules, but=job.id))}
-    worded = _together(
-        {seat.task: _worded(job, seat, core.registry.get(seat.node), decided[seat.task]) for seat in job.seats if seat.task in decided}
-    )
+    busy = occupied(core.book.jobs, core.rules, but=job.id)
+    found = ((seat, _of_live(core, job, seat, busy) if seat.incarnation else _of_absent(core, now, job, seat, busy)) for seat in job.seats)
+    decided = {seat.task: said for seat, said in found if said is not None}
+    worded = _together(decided)
     for seat in job.seats:
         node = core.registry.get(seat.node)
         if seat.task in worded:
@@ -138,52 +144,85 @@ def _spanning(what: str, who: tuple[str, ...], alike: list[Said]) -> Said:
     return Said(what, who, min(said.since for said in alike), max((said.until for said in alike if said.until is not None), default=None))
 
 
-def _worded(job: Job, seat: Seat, node: Node | None, wait: Wait) -> Said:
-    """The sentence of each kind of wait."""
-    task, name = wait.task, wait.node
-    why = node.why if node is not None else ""
-    against = f": {'; '.join(wait.reasons)}" if wait.reasons else ""
-    against += f"; bring {name} back, or start another node" if seat.roams and wait.kind == "no taker" else ""
-    against += "; it continues there until another node is started" if seat.roams and wait.kind == "no successor" else ""
-    taker = "no other node is available to take it" + against if seat.movable else "no neighbour is available to take over its samples"
-    who, what = wait.other or name, ""
-    if job.lockstep and wait.kind in ("node back", "worker back"):  # the root decides how long all wait, and says so
-        lack = f"{why or 'its connection ended'}; offline" if wait.kind == "node back" else _lack_text(job, node, "worker")
-        return Said(f"{task} waits for {name}: {lack}", (who,), wait.since)
-    match wait.kind:
-        case "successor":
-            what = f"{task} must leave {name}, which is draining: {wait.other} is prepared to take it"
-        case "no successor":
-            what = f"{task} must leave {name}, which is draining: no other node can take it{against}"
-        case "round end":
-            what = f"{task} finishes its round on {name}, which is draining, and leaves in"
-        case "node back" | "worker back" if not job.rounds:
-            what = f"{task} waits for {name}: {_lack_text(job, node, 'absent' if wait.kind == 'node back' else 'worker')}; it counts as lost in"
-        case "node back":
-            what = f"{name} is gone, {why or 'its connection ended'}; the round continues without {task} in"
-        case "word":
-            what = f"{task} is assumed to run on {name}, which has not been seen yet"
-        case "worker back":
-            what = f"{task} waits for {name}: {_lack_text(job, node, 'worker')}; the round continues without it in"
-        case "first sight" | "drain":
-            what = f"{task} waits for {name}: {_lack_text(job, node, 'absent')}"
-        case "only save":
-            what = f"{task} waits for {name}: offline, {why}; its only checkpoint is there"
-        case "recovery":
-            what = f"{task} waits for {name}: offline, {why}; it moves to another node in"
-        case "heir":
-            what = f"{task} waits for {name}: offline, {why}; a neighbour takes over its samples in"
-        case "node":
-            what = f"{task} waits for {name}: {why}; offline"
-        case "no taker":
-            what = f"{task} waits for {name}: offline, {why}; {taker}"
-        case "start":
-            what = f"{task} waits for {name}: {_lack_text(job, node, 'start')}"
-        case "next view":
-            what = f"{task} is about to join on {name}"
-        case "worker":
-            what = f"{task} waits for {name}: {_lack_text(job, node, 'worker')}{', restarts in' if wait.until is not None else ''}"
-    return Said(what, (who,), wait.since, wait.until)
+def _of_live(core: Core, job: Job, seat: Seat, busy: Mapping[str, str]) -> Said | None:
+    """The coordinator's wait for a task that counts as live; None if its node runs it and stays. busy: node -> another job that has it."""
+    task, name, node = seat.task, seat.node, core.registry.get(seat.node)
+    if node is not None and node.leaving:
+        if not seat.movable:
+            text = f"{task} finishes its round on {name}, which is draining, and leaves in"
+            return Said(text, (name,), node.leaving_since, finished_by(node, core.rules))
+        lead, since = f"{task} must leave {name}, which is draining", node.leaving_since or node.since
+        if seat.successor:
+            return Said(f"{lead}: {seat.successor} is prepared to take it", (seat.successor,), since)
+        remedy = "; it continues there until another node is started" if seat.roams else ""
+        return Said(f"{lead}: no other node can take it{_against(core, job, seat, busy)}{remedy}", (name,), since)
+    if node is not None and seat.gone_since is not None:
+        until = None if job.lockstep else given_up_at(job, seat, node, seat.gone_since, core.rules)
+        return Said(_gone_text(job, task, node), (name,), seat.gone_since, until)
+    if node is None or node.held:
+        since, until = (job.since, None) if node is None else (node.since, core.registry.silent_at(node))
+        return Said(f"{task} is assumed to run on {name}, which has not been seen yet", (name,), since, until)
+    return None
+
+
+def _gone_text(job: Job, task: str, node: Node) -> str:
+    """Of a task with data whose node or worker is gone, and may come back in time."""
+    lead, reason = f"{task} waits for {node.node}", node.why or "its connection ended"
+    missing = _lack_text(job, node, "absent" if node.held else "worker")
+    if job.lockstep:  # the root decides how long all wait, and says so
+        return f"{lead}: {reason}; offline" if node.held else f"{lead}: {missing}"
+    if not job.rounds:
+        return f"{lead}: {missing}; it counts as lost in"
+    if node.held:
+        return f"{node.node} is gone, {reason}; the round continues without {task} in"
+    return f"{lead}: {missing}; the round continues without it in"
+
+
+def _of_absent(core: Core, now: float, job: Job, seat: Seat, busy: Mapping[str, str]) -> Said:
+    """The coordinator's wait for a task that is not live."""
+    node = core.registry.get(seat.node)
+
+    def waiting(text: str, since: float, until: float | None = None) -> Said:
+        return Said(f"{seat.task} waits for {seat.node}: {text}", (seat.node,), since, until)
+
+    if node is None:
+        return waiting(_lack_text(job, node, "absent"), job.since)
+    if node.state == OFFLINE:
+        text, until = _of_offline(core, now, job, seat, node, busy)
+        return waiting(text, node.since, until)
+    if node.leaving and not seat.movable:
+        return waiting(_lack_text(job, node, "absent"), node.leaving_since or node.since)
+    worker, lack = worker_of(job, node), lacking(job, node)
+    if worker is None or lack in ("unheard", "start", "anew"):
+        return waiting(_lack_text(job, node, "start"), node.since)
+    if lack is None:
+        return Said(f"{seat.task} is about to join on {seat.node}", (seat.node,), node.heard_at)
+    text, since = _lack_text(job, node, "worker"), node.reported_at - (worker.waited_s or 0.0)
+    return waiting(text, since) if worker.retry_s is None else waiting(f"{text}, restarts in", since, node.reported_at + worker.retry_s)
+
+
+def _of_offline(core: Core, now: float, job: Job, seat: Seat, node: Node, busy: Mapping[str, str]) -> tuple[str, float | None]:
+    """(what becomes of a task whose node is offline, the time at which it goes to another node)."""
+    lost_at, offline = seat.away_since if seat.away_since is not None else node.since, f"offline, {node.why}"
+    if not seat.movable:
+        if (until := inherited_at(seat, lost_at, core.rules)) is None:
+            return f"{node.why}; offline", None
+        if until > now:
+            return f"{offline}; a neighbour takes over its samples in", until
+        return f"{offline}; no neighbour is available to take over its samples", None
+    if (until := recovery(job, seat, lost_at, core.registry, core.rules).at) is None:
+        return f"{offline}; its only checkpoint is there", None
+    if until > now:
+        return f"{offline}; it moves to another node in", until
+    remedy = f"; bring {node.node} back, or start another node" if seat.roams else ""
+    return f"{offline}; no other node is available to take it{_against(core, job, seat, busy)}{remedy}", None
+
+
+def _against(core: Core, job: Job, seat: Seat, busy: Mapping[str, str]) -> str:
+    """Why no other node takes the task, as the end of a sentence; empty if there is no other node."""
+    task = task_of(job, seat)
+    reasons = merged((node.node, reason.text) for node in core.registry if node.node != seat.node for reason in refusals(node, task, job, busy))
+    return f": {'; '.join(reasons[:MAX_REASONS])}" if reasons else ""
 
 
 def _lack_text(job: Job, node: Node | None, lack: Lack) -> str:

@@ -98,6 +98,8 @@ class Sharing(Protocol):
 
 
 class Holdings:
+    """The stored files: serves them to those who may read them, takes uploads, and deletes what nothing claims."""
+
     def __init__(self, store: FileStore, named: Callable[[str], FileGrant], out: EffectQueue, credentials: Credentials = Credentials()) -> None:
         """named: node -> the files that its last Desired names."""
         self.store, self._named, self._out, self._credentials = store, named, out, credentials

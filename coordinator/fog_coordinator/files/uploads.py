@@ -36,6 +36,8 @@ class _Upload:
 
 
 class Uploads:
+    """The uploads under way, and the limits on those that nothing has claimed yet."""
+
     def __init__(self, store: FileStore) -> None:
         self._store = store
         self._uploads: dict[str, _Upload] = {}

@@ -78,6 +78,11 @@ class PausedTables:
 
 
 class Desk:
+    """Works out what each node should run, and remembers what it was sent and has confirmed.
+
+    Call `index` after a job's table has changed, and `changed` for one node. `due` and `tell` return the messages to send.
+    """
+
     def __init__(self, nonce: str, registry: Registry, book: JobTable, rules: Rules, seal: Seal, keys: JobKeys) -> None:
         self._nonce = nonce
         self.seal = seal

@@ -56,11 +56,12 @@ class EnrolTicket(Struct, frozen=True):
         return Row("tickets", (self.node,), msgspec.msgpack.encode(self))
 
 
-def decode_ticket(body: bytes) -> EnrolTicket:
-    return msgspec.msgpack.decode(body, type=EnrolTicket)
+decode_ticket = msgspec.msgpack.Decoder(EnrolTicket).decode
 
 
 class Enrolments:
+    """Issues one-time keys to operators, exchanges them for certificates, and renews these."""
+
     def __init__(
         self,
         fleet_state: FleetState,
@@ -163,7 +164,7 @@ class Enrolments:
         if ticket is None or self._key(ticket).user != request.user:
             answer = EnrolAnswer(request.public_key, "unknown")
         elif (refusal := self._refusal(now, ticket, request)) is not None:
-            self._note(self._audit.refused(now, ticket.node, "node.join", ticket.node, refusal))
+            self._audit.refused(now, ticket.node, "node.join", ticket.node, refusal)
             answer = EnrolAnswer(request.public_key, refusal)
         elif request.stored:
             self._close(ticket)
@@ -193,7 +194,7 @@ class Enrolments:
             fleet_state.out.write(fleet_state.registry.enrol(name, public_key))
             old = fleet_state.registry.records.get(name)
             self._admit(now, name, NodeRecord(ticket.tier, ticket.site, old.rights if old is not None else None))
-            self._note(self._audit.changed(now, name, ticket.token, "node.join", f"{name} key={public_key.hex()[:16]}"))
+            self._audit.changed(now, name, ticket.token, "node.join", f"{name} key={public_key.hex()[:16]}")
             fleet_state.tell_changed(now)
         answer = EnrolAnswer(
             public_key, None, certificate, self._authority[1].certificate, ticket.tier, ticket.site, not fleet_state.credentials.seals
@@ -274,7 +275,3 @@ class Enrolments:
 
     def _dismiss(self, ticket: EnrolTicket) -> None:
         self._fleet_state.broker_users.dismiss(self._key(ticket).login)
-
-    def _note(self, row: Row | None) -> None:
-        if row is not None:
-            self._fleet_state.out.write(row)

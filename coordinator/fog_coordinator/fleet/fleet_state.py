@@ -16,6 +16,7 @@ from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.api.states import ENDED, FINISHED, PAUSED, PLACED
 from fog_common.wire.text import listed
 from fog_coordinator.fleet.desired_state import Desk
+from fog_coordinator.placement.eligible import occupied
 from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.security.broker_users import BrokerUsers
 from fog_coordinator.security.job_keys import JobKeys
@@ -50,9 +51,9 @@ class FleetState:
         tables: Tables,
         rules: Rules,
         check: Check,
-        secret: str = "",
-        nodes: Mapping[str, NodeRecord] | None = None,
-        credentials: Credentials = Credentials(),
+        secret: str,
+        nodes: Mapping[str, NodeRecord] | None,
+        credentials: Credentials,
     ) -> None:
         """tables: of the journal. nonce: of this process of the coordinator. secret: see Seal. nodes: see Records."""
         self.rules = rules
@@ -88,6 +89,10 @@ class FleetState:
             self.desk.index(job)
         for job in self.book.unreadable:
             self.write(job)
+
+    def busy_beside(self, job: Job) -> Mapping[str, str]:
+        """Node that has no room for a worker of this job -> another job that has it."""
+        return occupied(self.book.jobs, self.rules, but=job.id)
 
     # -- acts --------------------------------------------------------------------------------
 
@@ -246,8 +251,7 @@ class FleetState:
         """Forget an ended job. Its nodes delete its files, those that are away when they return."""
         self._rested_at.pop(job.id, None)
         self._unwritten.pop(job.id, None)
-        for row in self.book.remove(job.id):
-            self.out.write(row)
+        self.out.write(*self.book.remove(job.id))
         for name in sorted(job.visited()):
             if (node := self.registry.get(name)) is not None:
                 node.note_removed(job.id, job.submitted_at)

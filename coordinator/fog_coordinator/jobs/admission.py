@@ -32,7 +32,7 @@ from fog_coordinator.planning import planner
 from fog_coordinator.planning.free_tasks import FreeTask, free_tasks, worker_bytes
 from fog_coordinator.serving.members import first_seats
 from fog_coordinator.state.jobs.assignments import Seat
-from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job import Job, new_job
 from fog_coordinator.state.jobs.job_table import JobTable
 from fog_coordinator.state.node_lists import merged
 from fog_coordinator.state.nodes.node import Node
@@ -40,9 +40,10 @@ from fog_coordinator.state.nodes.node_table import Registry
 from fog_coordinator.state.serving.served import Serving
 from fog_coordinator.state.timeouts import Rules
 from fog_learning.core.method import Method
+from fog_learning.core.registry import method_of
 from fog_learning.features.contributions import too_many_to_value
 from fog_learning.job.sections import JobFile, job_spec
-from fog_learning.validation.job_reader import rounds_of
+from fog_learning.validation.job_reader import job_from
 
 MOST_NAMED: Final = 20
 """Nodes that a line names."""
@@ -50,9 +51,6 @@ MOST_NAMED: Final = 20
 
 def checked(spec: Mapping[str, Any]) -> tuple[JobFile, Method]:
     """The job file and its method. ConfigError if this program cannot run it."""
-    from fog_learning.core.registry import method_of
-    from fog_learning.validation.job_reader import job_from
-
     job = job_from(spec)
     return job, method_of(job)
 
@@ -87,44 +85,25 @@ def unadmitted(registry: Registry, names: Iterable[str]) -> list[str]:
 
 
 def chosen_slots(job: Job, file: JobFile, method: Method, registry: Registry, taken: Mapping[str, str]) -> bool:
-    """Give the job its slots; False: `job.why` names the lack. A method without data tasks needs none."""
+    """Give the job its slots, from nodes that may take one and nodes that it names. False: `job.why` says what is missing."""
     job.heed(file, method)
-    job.roster, job.why = roster(job, file, method, registry, taken)
-    return bool(job.roster) or not job.why
-
-
-def roster(job: Job, file: JobFile, method: Method, registry: Registry, taken: Mapping[str, str]) -> tuple[list[str], str]:
-    """(nodes of the slots, reason without them), from nodes that may take a slot and nodes that the job names. ([], '') without slot roles."""
     if not any(role.bound == "slot" for role in method.roles):
-        return [], ""
+        job.why = ""
+        return True
     matching, task = simple.matching(file.nodes, registry), slot_task(file, method)
     against = {node.node: refusals(node, task, job, {}) for node in matching}
-    nodes, why = simple.roster(file.nodes, [node for node in matching if file.nodes.select.names or not against[node.node]], taken)
-    if nodes:
-        return nodes, why
-    full = [name for name, reasons in against.items() if reasons and all(reason.kind == "memory" for reason in reasons)]
-    shut = merged((name, reason.text) for name, reasons in against.items() for reason in reasons if reason.kind in ("record", "torch"))
-    return nodes, short_of_memory(task, job, registry, full) or "; ".join([why, *shut])
+    job.roster, job.why = simple.roster(file.nodes, [node for node in matching if file.nodes.select.names or not against[node.node]], taken)
+    if not job.roster:
+        full = [name for name, reasons in against.items() if reasons and all(reason.kind == "memory" for reason in reasons)]
+        shut = merged((name, reason.text) for name, reasons in against.items() for reason in reasons if reason.kind in ("record", "torch"))
+        job.why = short_of_memory(task, job, registry, full) or "; ".join([job.why, *shut])
+    return bool(job.roster)
 
 
 def trial(file: JobFile, method: Method, registry: Registry, slots: Sequence[str] = (), serving: Serving | None = None) -> Job:
     """The job as it would be placed now if no other job were there; without seats, `why` says what is missing. slots: nodes that it has already."""
-    job = Job(
-        id="plan",
-        name=file.name,
-        user="",
-        token="",
-        spec=job_spec(file),
-        method=method.name,
-        root_role=method.root,
-        lockstep=method.lockstep,
-        rounds=rounds_of(file),
-        submitted_at=0.0,
-        order=0,
-        roster=list(slots),
-        serving=serving,
-        sealed=registry.seals,
-    )
+    job = new_job(file, method, job_spec(file), id="plan", user="", token="", submitted_at=0.0)
+    job.roster, job.serving, job.sealed = list(slots), serving, registry.seals
     if method.serves:
         job.heed(file, method)
         job.why = first_seats(job, file, method, registry, ())
@@ -171,15 +150,10 @@ def place(job: Job, file: JobFile, method: Method, registry: Registry, taken: Ma
         if name in known and not any(barred(known[name], role, "free", job) or unable(known[name], role, job) for role in free)
     ]
     last_resort = next(iter(may), None)
-    if (tasks or layers) and last_resort is None and not all(open_to.values()):
-        free = [task.role.name for task in tasks if not open_to[task.task]]
-        bars = merged(
-            (node.node, bar.text)
-            for node in registry
-            for role in free[:1]
-            if (bar := barred(node, role, "free", job) or unable(node, role, job)) is not None
-        )
-        return WAITING, "; ".join([f"no node is online that could run {free[0] if free else layers[0].name}", *bars])
+    if last_resort is None and not all(open_to.values()):
+        role = next(task.role.name for task in tasks if not open_to[task.task])
+        bars = merged((node.node, bar.text) for node in registry if (bar := barred(node, role, "free", job) or unable(node, role, job)) is not None)
+        return WAITING, "; ".join([f"no node is online that could run {role}", *bars])
     chosen = choice.choose(file, method, tasks, job.roster, known, open_to, needs, last_resort)
     if chosen.why:
         return QUEUED, chosen.why

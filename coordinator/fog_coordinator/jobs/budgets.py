@@ -9,11 +9,15 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.wire.api.jobs import BudgetUse
+from fog_common.wire.api.states import RUNNING
+from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.state.counters import Tally
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_table import Entry
 from fog_learning.job.sections import Budgets
 
 WARN_AT: Final = 0.8
+NO_BUDGETS: Final = Budgets()
 MOST_TIMES: Final = 10.0
 """A node with data that says that it used so many times as much as is usual decides no budget of the job."""
 _UNITS: Final = {"time": "s", "bytes": "B", "joules": "J", "node_cpu": "s", "node_bytes": "B", "node_joules": "J"}
@@ -48,6 +52,29 @@ class Use(Struct, frozen=True):
         return BudgetUse(budget=self.budget, used=self.used, limit=self.limit, ratio=None if self.used is None else self.ratio, node=self.node)
 
 
+def spend(now: float, entry: Entry, fleet_state: FleetState, *reporters: str) -> None:
+    """Warn when WARN_AT of a budget is used; when all of it is, ask the root for its present model. reporters: nodes with new figures."""
+    job = entry.job
+    if job.state != RUNNING or job.stop or entry.file.budgets == NO_BUDGETS:
+        return
+    for use in nearly_spent(job, entry.file.budgets, entry.tally, now, reporters):
+        if use.ratio >= 1.0 and (node := lone_spender(job, use)):
+            job.spender = node
+            fleet_state.log(
+                now, job, f"{node} is removed from the job, which continues: according to this node's reports alone, the job used {use.text}"
+            )
+            fleet_state.write(job)
+            fleet_state.touch(now, job)
+            return
+        if use.ratio >= 1.0:
+            fleet_state.stop(now, job, f"stopped, it used {use.text}")
+            return
+        if use.name not in job.warned:
+            job.warned.add(use.name)
+            fleet_state.log(now, job, f"warning: it used {use.text}; at 100 % it stops")
+            fleet_state.write_soon(now, job)
+
+
 def uses(job: Job, budgets: Budgets, tally: Tally, now: float) -> list[Use]:
     """Use of all budgets of the job; for a budget of single nodes, that of the node with the highest use."""
     spent = _of_job(job, budgets, now)
@@ -60,7 +87,7 @@ def uses(job: Job, budgets: Budgets, tally: Tally, now: float) -> list[Use]:
 def _of_job(job: Job, budgets: Budgets, now: float) -> list[Use]:
     spent: list[Use] = []
     if budgets.time_s is not None:
-        spent.append(Use("time", job.age_s(job.ended_at if job.ended_at is not None else now), budgets.time_s))
+        spent.append(Use("time", job.wall_s(now), budgets.time_s))
     if budgets.bytes is not None:
         spent.append(Use("bytes", job.metering.payload - job.metering.by_node.get(job.spender, 0.0), float(budgets.bytes)))
     if budgets.joules is not None:

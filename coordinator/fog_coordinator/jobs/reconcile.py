@@ -15,7 +15,6 @@ from fog_coordinator.jobs.regrouping import regroup
 from fog_coordinator.jobs.replan import replan
 from fog_coordinator.moves.moves import place_root_elsewhere
 from fog_coordinator.moves.next_view import settle
-from fog_coordinator.placement.eligible import occupied
 from fog_coordinator.preflight.consistency import agree, lost_columns, note_scales
 from fog_coordinator.preflight.flower import strategy_note, take_flower_strategy
 from fog_coordinator.preflight.frozen_base import agree_on_base
@@ -30,6 +29,8 @@ from fog_learning.core.registry import plan_of
 
 
 class Settling:
+    """Starts waiting jobs, runs their preflight, and keeps the tables of placed jobs in line with their nodes."""
+
     def __init__(self, fleet_state: FleetState) -> None:
         self._fleet_state = fleet_state
 
@@ -56,11 +57,10 @@ class Settling:
             regroup(now, entry, fleet_state)
         seats = job.seating.in_order([*entry.watched, *(seat for node in nodes for seat in job.seating.on(node))])
         note_scales(job, fleet_state.registry, {seat.node for seat in seats})
-        if job.state == RUNNING and not job.serves and (why := deserted(job, self._fleet_state.registry)):
+        if job.state == RUNNING and not job.serves and (why := deserted(job, fleet_state.registry)):
             fleet_state.end(now, job, FAILED, why)
             return
-        busy = occupied(self._fleet_state.book.jobs, self._fleet_state.rules, but=job.id)
-        raised, events = settle(now, job, self._fleet_state.registry, self._fleet_state.rules, busy, seats)
+        raised, events = settle(now, job, fleet_state.registry, fleet_state.rules, fleet_state.busy_beside(job), seats)
         for text in events:
             fleet_state.log(now, job, text)
         if raised or events:
@@ -98,16 +98,15 @@ class Settling:
             return True
         if entry.file.privacy.protects and (problems := privacy_problems(job, entry.file, fleet_state.registry)):
             return self._refuse(now, entry, problems)
-        pending, problems = preflight(job, self._fleet_state.registry)
-        if problems and (text := place_root_elsewhere(job, fleet_state.registry, occupied(fleet_state.book.jobs, fleet_state.rules, but=job.id))):
+        pending, problems = preflight(job, fleet_state.registry)
+        if problems and (text := place_root_elsewhere(job, fleet_state.registry, fleet_state.busy_beside(job))):
             fleet_state.raise_view(now, job, text)
             return True
         if problems and not any(item.online for item in pending):
             return self._refuse(now, entry, problems)
         without = missing(now, job, entry.file, pending, fleet_state.rules)
         if without is not None and not problems:
-            taken = occupied(self._fleet_state.book.jobs, self._fleet_state.rules, but=job.id)
-            if text := replan(job, entry.file, entry.method, self._fleet_state.registry, taken):
+            if text := replan(job, entry.file, entry.method, fleet_state.registry, fleet_state.busy_beside(job)):
                 fleet_state.raise_view(now, job, text)  # the workers' job file has changed, if not their table
                 return True
             try:
@@ -119,11 +118,11 @@ class Settling:
                 return self._refuse(now, entry, [str(error)])
             job.state, job.since, job.started_at, job.why = RUNNING, now, now, ""
             job.ends = {}
-            agree(job, self._fleet_state.registry)
+            agree(job, fleet_state.registry)
             note_layout(entry)
             if (text := agree_on_base(job, fleet_state.registry)) and not entry.method.shared(plan_of(entry.file)[1]):
                 fleet_state.log(now, job, text)  # with `method.layers` the base decides nothing about what travels
-            for text in lost_columns(job, self._fleet_state.registry):
+            for text in lost_columns(job, fleet_state.registry):
                 fleet_state.log(now, job, text)
             nodes = len(job.participants())
             passed = f"{nodes - len(without)} of {nodes} nodes, without {', '.join(without)}" if without else f"{nodes} nodes"

@@ -10,7 +10,6 @@ from fog_common.wire.api.states import RUNNING
 from fog_common.wire.text import listed
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.placement.auto_tree import best_tree, seat_tree
-from fog_coordinator.placement.eligible import occupied
 from fog_coordinator.state.jobs.job_table import Entry
 from fog_learning.job.sections import Placing
 
@@ -34,8 +33,7 @@ def regroup(now: float, entry: Entry, fleet_state: FleetState) -> None:
     rules = entry.file.placement or Placing()
     margin, hold_s = rules.steadiness()
     entry.regroup_at = now + max(1.0, hold_s / LOOKS)
-    taken = occupied(fleet_state.book.jobs, fleet_state.rules, but=job.id)
-    parents, price, standing = best_tree(job, entry.file, registry, taken)
+    parents, price, standing = best_tree(job, entry.file, registry, fleet_state.busy_beside(job))
     # among nodes that move the best tree is another each time, so what must last is that the standing one is poor
     if not job.steady.ready(now, standing, price, "another tree", margin=max(margin, 1 / left), hold_s=hold_s):
         return

@@ -12,7 +12,7 @@ from fog_coordinator.placement.eligible import eligible, task_of
 from fog_coordinator.planning import planner
 from fog_coordinator.preflight.learners import learner_blocks, note_memory
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.jobs.worker_reports import worker_of
+from fog_coordinator.state.jobs.worker_reports import workers_of
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
 from fog_learning.core.method import Method
@@ -35,8 +35,7 @@ def replan(job: Job, file: JobFile, method: Method, registry: Registry, taken: M
 
 def _replan(job: Job, file: JobFile, method: Method, registry: Registry, taken: Mapping[str, str]) -> str:
     if not job.blocks and is_own(file.model):
-        workers = (worker_of(job, registry.get(name)) for name in sorted(job.participants()))
-        job.blocks = next((worker.blocks for worker in workers if worker is not None and worker.blocks), ())
+        job.blocks = next((worker.blocks for worker in workers_of(job, registry).values() if worker.blocks), ())
     if job.replanned or (job.plan is None and not planner.can_plan(file, job.blocks)):
         return ""
     job.replanned = True
@@ -52,7 +51,7 @@ def _replan(job: Job, file: JobFile, method: Method, registry: Registry, taken: 
     job.runner_up, job.plan = standing, better
     if job.settled and better.settings != job.settled:  # keys that the job file fixes are not in `settled`
         job.settled = dict(better.settings)
-        job.stale = {name: worker.incarnation for name in sorted(job.participants()) if (worker := worker_of(job, registry.get(name))) is not None}
+        job.stale = {name: worker.incarnation for name, worker in workers_of(job, registry).items()}
     job.needs = {**job.needs, **better.memory}
     for seat in job.seats:
         node = known.get(better.places.get(seat.task, ""))

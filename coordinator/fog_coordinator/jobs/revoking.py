@@ -11,6 +11,7 @@ from fog_common.wire.control.messages import Desired
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.jobs.reconcile import Settling
 from fog_coordinator.jobs.watchdog import Watchdog
+from fog_coordinator.moves.recovery import newest
 from fog_coordinator.serving.members import review
 from fog_coordinator.state.effects import Tell
 from fog_coordinator.state.jobs.job import Job
@@ -60,8 +61,7 @@ def _forget_saves(now: float, job: Job, name: str, fleet_state: FleetState) -> N
             continue
         seat.fetch = ""
         if not seat.fetched:
-            copies = [(labels[-1], node) for node, labels in job.saves.get(seat.task, {}).items() if labels]
-            source = max(copies, default=(0, ""))[1]
+            source = newest({node: labels[-1] for node, labels in job.saves.get(seat.task, {}).items() if labels})
             seat.fetch, seat.last = source if source != seat.node else "", ("", seat.last[1])  # a new instance: the host asks again
             fleet_state.log(
                 now, job, f"{seat.task} {f'is restored from {source}' if source else 'restarts from scratch'}: its latest checkpoint is on {name}"

@@ -7,9 +7,9 @@ from typing import Final
 from fog_common.wire.api.states import CANCELLED, PLACED, PREPARING, QUEUED, RUNNING, WAITING
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.jobs import late_join
-from fog_coordinator.jobs.budget_stop import spend
+from fog_coordinator.jobs.budgets import spend
 from fog_coordinator.jobs.replan import relocate
-from fog_coordinator.placement.eligible import is_there, occupied
+from fog_coordinator.placement.eligible import is_there
 from fog_coordinator.serving.members import review
 from fog_coordinator.serving.rollout_controller import Director
 from fog_coordinator.serving.split_controller import Cutter
@@ -113,9 +113,7 @@ class Watchdog:
             review(now, entry, nodes, fleet_state)
             return set()
         claimed = {name for other in fleet_state.book.jobs if other.state in {WAITING, QUEUED} for name in other.roster}
-        fit = late_join.newcomers(
-            entry, (node for node in nodes if node.node not in claimed), occupied(fleet_state.book.jobs, fleet_state.rules, but=job.id)
-        )
+        fit = late_join.newcomers(entry, (node for node in nodes if node.node not in claimed), fleet_state.busy_beside(job))
         slots = late_join.free_slots(entry, fleet_state.registry, fleet_state.rules, now)
         texts = {node.node: late_join.join(entry, node, slots, fleet_state.registry) for node in fit}
         if lines := [text for text in texts.values() if text]:
@@ -128,8 +126,7 @@ class Watchdog:
     def _relocate(self, now: float, entry: Entry) -> None:
         """Move the job's free tasks, in order, to places that have been clearly better for long enough."""
         job, fleet_state = entry.job, self._fleet_state
-        taken = occupied(fleet_state.book.jobs, fleet_state.rules, but=job.id)
-        if text := relocate(now, job, entry.file, entry.method, fleet_state.registry, taken):
+        if text := relocate(now, job, entry.file, entry.method, fleet_state.registry, fleet_state.busy_beside(job)):
             fleet_state.log(now, job, text)
             fleet_state.touch(now, job)
 

@@ -7,6 +7,7 @@ ever made, it begins anew elsewhere after `orphan_after_s`. The task of a slot w
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from msgspec import UNSET
@@ -109,18 +110,15 @@ def _hand_over(now: float, job: Job, seat: Seat, registry: Registry, rules: Rule
     taken_at = inherited_at(seat, seat.away_since, rules) if seat.away_since is not None else None
     if not leaves and (taken_at is None or now < taken_at):
         return []
-    load: dict[str, int] = {}
-    for other in job.seats:
-        if other.role == seat.role and other.site == seat.site and other.node != seat.node and other.incarnation:
-            load[other.node] = load.get(other.node, 0) + 1
+    neighbours = (other for other in job.seats if other.role == seat.role and other.site == seat.site and other.node != seat.node)
+    load = Counter(other.node for other in neighbours if other.incarnation)
     peers = eligible((peer for name in sorted(load) if (peer := registry.get(name)) is not None), task_of(job, seat), job, {})
     if not peers:
         return []
     target = min(peers, key=lambda peer: (load[peer.node], tree.connected(peer)))
-    copies = holders(job, seat.task, registry, but=seat.node)
-    source = seat.node if leaves else newest(copies)
+    source = seat.node if leaves else newest(holders(job, seat.task, registry, but=seat.node))
     text = f"{seat.task} moves from {seat.node}, which {'leaves' if leaves else 'is gone'}, to its neighbour {target.node}, with its samples"
-    _place(job, seat, target, source if source != target.node else "")
+    _place(job, seat, target, source)
     return [text]
 
 
@@ -139,17 +137,13 @@ def _target(job: Job, seat: Seat, registry: Registry, busy: Mapping[str, str], h
         return wanted[0]
     if seat.roams:
         return min(candidates, key=lambda node: _crowding(job, seat, node), default=None)
-    return tree.successor(job, seat, candidates, holder) if seat.home[0] else best(candidates, _data_nodes(job), holder, seat.site)
+    return tree.successor(job, seat, candidates, holder) if seat.home[0] else best(candidates, job.roster, holder, seat.site)
 
 
 def _crowding(job: Job, seat: Seat, node: Node) -> tuple[int, int, bool, str]:
     """Sorts the best node for a slot first: the fewest slots of the job, the fewest tasks, the site of the seat. Tasks on their way count."""
     others = [other for other in job.seating.naming(node.node) if (other.successor or other.node) == node.node]
     return sum(other.slot >= 0 for other in others), len(others), node.profile.site != seat.site, node.node
-
-
-def _data_nodes(job: Job) -> set[str]:
-    return {seat.node for seat in job.seats if seat.slot >= 0}
 
 
 def _recover(now: float, job: Job, seat: Seat, registry: Registry, rules: Rules, busy: Mapping[str, str]) -> list[str]:
@@ -161,7 +155,7 @@ def _recover(now: float, job: Job, seat: Seat, registry: Registry, rules: Rules,
     if target is None:
         return []
     text = f"{seat.task} moves from {seat.node}, which {'is gone' if seat.away_since is not None else 'refuses it'}, to {target.node}"
-    _place(job, seat, target, way.source if way.source != target.node else "")
+    _place(job, seat, target, way.source)
     return [text + (f", from checkpoint {way.label} on {way.source}" if way.source else ", from the beginning" if seat.ran else "")]
 
 
@@ -209,10 +203,11 @@ def _other_source(now: float, job: Job, seat: Seat, registry: Registry, rules: R
     return [f"{seat.task} {how}: the node with its latest checkpoint is gone"]
 
 
-def _place(job: Job, seat: Seat, node: Node, fetch: str) -> None:
+def _place(job: Job, seat: Seat, node: Node, source: str) -> None:
+    """source: the node with the task's newest checkpoint; '' if there is none."""
     seat.node, seat.site, seat.tier = node.node, node.profile.site, node.profile.tier
     seat.incarnation, seat.successor, seat.wanted, seat.away_since, seat.gone_since = 0, "", "", None, None
-    seat.fetch, seat.fetched = fetch, False
+    seat.fetch, seat.fetched = "" if source == node.node else source, False
     if seat.slot >= 0:
         job.roster[seat.slot] = node.node
     job.seating.note(seat)
@@ -220,6 +215,4 @@ def _place(job: Job, seat: Seat, node: Node, fetch: str) -> None:
 
 def take_over(job: Job, seat: Seat, node: Node, registry: Registry) -> None:
     """Give a task of a node that is gone for good to another node, with a copy of the newest Save if there is one."""
-    copies = holders(job, seat.task, registry, but=seat.node)
-    source = newest(copies)
-    _place(job, seat, node, source if source != node.node else "")
+    _place(job, seat, node, newest(holders(job, seat.task, registry, but=seat.node)))

@@ -10,13 +10,10 @@ from fog_common.wire.text import printable
 from fog_coordinator.moves.live_workers import goes_on, leaves_in, still_live, why_not_live
 from fog_coordinator.moves.moves import move
 from fog_coordinator.moves.recovery import NOTHING, holders, newest, newest_label
+from fog_coordinator.moves.replica_holders import choose_buddies
 from fog_coordinator.placement.consent import row_terms
-from fog_coordinator.placement.disk import holder_rank
-from fog_coordinator.placement.eligible import keeps_copies
-from fog_coordinator.placement.simple import buddies
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.jobs.worker_reports import worker_of
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
 from fog_coordinator.state.timeouts import Rules
@@ -35,7 +32,7 @@ def settle(now: float, job: Job, registry: Registry, rules: Rules, busy: Mapping
         seat.incarnation = 0 if job.state == PREPARING else still_live(now, job, seat, registry.get(seat.node), rules)
         if seat.incarnation and goes_on(job, seat, registry.get(seat.node)):
             seat.last = (seat.node, seat.incarnation)
-    _choose_buddies(now, job, registry, rules)
+    choose_buddies(now, job, registry, rules)
     job.terms = row_terms(job, registry)
     anew = any(seat.incarnation and (seat.node, seat.incarnation) != seat.last for seat in seats)  # a live task asks another node for its Save
     if job.view and not anew and before == ({seat.task: seat.peer() for seat in seats}, job.buddies, job.ingress, job.terms):
@@ -78,36 +75,6 @@ def _absence(now: float, node: Node | None, rules: Rules) -> str:
     """Why a node that has just returned was away, as the end of a line; '' if it has not said."""
     said = node.link.absence if node is not None and node.link is not None and now - node.since < rules.silent_s else ""
     return said and f": {printable(said)}"
-
-
-def _choose_buddies(now: float, job: Job, registry: Registry, rules: Rules) -> None:
-    def runs(seat: Seat) -> bool:
-        return seat.incarnation > 0 and (seat.gone_since is None or now - seat.gone_since < rules.move_after_s)
-
-    def usable(name: str) -> bool:
-        return any(name in near or runs(seat) for seat in job.seating.on(name))
-
-    def rate(name: str) -> float:
-        return (node.profile.bandwidth_bytes_s if (node := registry.get(name)) else None) or 0.0
-
-    near = {name for name in job.buddies.values() if (node := registry.get(name)) and now - node.since < rules.move_after_s}
-    if any(map(runs, job.seats)):
-        job.buddies = buddies(
-            job,
-            usable,
-            lambda name, role: keeps_copies(registry.get(name), role, job),
-            _refusers(job, registry),
-            rate,
-            lambda name: holder_rank(registry.get(name), job),
-        )
-
-
-def _refusers(job: Job, registry: Registry) -> dict[str, tuple[str, ...]]:
-    """Task -> nodes that kept no copies of its Saves, as the node of the task says."""
-    workers = {seat.task: worker_of(job, registry.get(seat.node)) for seat in job.seating.stateful}
-    return {
-        state.task: state.refusers for task, worker in workers.items() if worker for state in worker.tasks if state.task == task and state.refusers
-    }
 
 
 def _after_lost_disk(job: Job, seat: Seat, registry: Registry) -> list[str]:

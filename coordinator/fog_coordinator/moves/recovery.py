@@ -1,4 +1,4 @@
-"""Time and Save with which a task whose node is gone goes on elsewhere. Pure; `moves` acts by them, `waits` explains by them."""
+"""When, and from which checkpoint, a task whose node is gone goes on elsewhere. Pure."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from msgspec import Struct, convert
 
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
 from fog_coordinator.state.timeouts import Rules
 from fog_learning.job.privacy import Privacy
@@ -74,8 +73,3 @@ def recovery(job: Job, seat: Seat, since: float, registry: Registry, rules: Rule
 def inherited_at(seat: Seat, since: float, rules: Rules) -> float | None:
     """Time at which a neighbour takes over a task with data whose node is gone; None: its samples stay on the node."""
     return since + rules.orphan_after_s if seat.heir else None
-
-
-def gone_since(seat: Seat, node: Node) -> float:
-    """Time since which the node of a task is gone, from its seat, otherwise from the node."""
-    return seat.away_since if seat.away_since is not None else node.since

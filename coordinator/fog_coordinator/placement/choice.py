@@ -1,4 +1,4 @@
-"""Where a job's free tasks go and what placement fixes of its method, given the nodes that are there. Pure.
+"""Where a job's free tasks go and where its model is cut, by the planner's costs if they are known and otherwise by rank and memory. Pure.
 
 `choose` decides before the start, `again` when the workers have measured their nodes (nothing has been learnt yet, so the cut may
 change too), `elsewhere` while the job runs (only a task can move then, in order, as in a drain).
@@ -172,7 +172,7 @@ def again(file: JobFile, method: Method, job: Job, known: Mapping[str, Node], op
         return standing, None
     if file.placement is None:
         open_to = {seat.task: [known[seat.node]] for seat in job.seats if seat.bound == "free"}
-    best = _best(file, method, job, known, open_to, keep=2)
+    best = _best(file, method, job, known, open_to)
     if best is None or (best.settings, best.places) == (standing.settings, standing.places):
         return standing, None
     margin, _ = (file.placement or Placing()).steadiness()
@@ -185,7 +185,7 @@ def elsewhere(now: float, file: JobFile, method: Method, job: Job, known: Mappin
         return {}
     fixed = replace(file, method={**file.method, **job.settled})
     standing = priced(fixed, method, job, known)
-    best = _best(fixed, method, job, known, open_to, keep=1)
+    best = _best(fixed, method, job, known, open_to)
     if standing is None or best is None:
         return {}
     moving = {task: node for task, node in best.places.items() if standing.places.get(task) != node}
@@ -195,8 +195,8 @@ def elsewhere(now: float, file: JobFile, method: Method, job: Job, known: Mappin
     return moving if ready else {}
 
 
-def _best(file: JobFile, method: Method, job: Job, known: Mapping[str, Node], open_to: Open, keep: int) -> Plan | None:
+def _best(file: JobFile, method: Method, job: Job, known: Mapping[str, Node], open_to: Open) -> Plan | None:
     roster = [place.roomy() for place in places(job.roster, known)]
     candidates = _roomy(_all(open_to), job.participants())
-    found = planner.plans(file, method, roster, candidates, keep=keep, told=job.blocks, only=_names(open_to))
+    found = planner.plans(file, method, roster, candidates, keep=1, told=job.blocks, only=_names(open_to))
     return found.plans[0] if found.plans else None

@@ -1,6 +1,6 @@
 """May this node take this task? One answer for admission, newcomers, recovery, drain, relocation, tree heads, dry run and status. Pure.
 
-`refusals` names every reason against, each of a fixed kind with its numbers and one text for a person; () is a yes.
+`refusals` names every reason against, each with a fixed kind and one text for a person; () is a yes.
 """
 
 from __future__ import annotations
@@ -72,12 +72,6 @@ class Refusal(Struct, frozen=True):
     kind: Kind
     text: str
     """For a person, without the node's name: 'offline: its connection ended'."""
-    need: int = 0
-    """memory: bytes that the task needs …"""
-    free: int = 0
-    """… and bytes that are free."""
-    job: str = ""
-    """busy: the job that has the node."""
 
 
 UNHEARD: Final = Refusal("unheard", "not seen yet")
@@ -148,7 +142,7 @@ def eligible(nodes: Iterable[Node], task: TaskNeeds, job: Job, busy: Mapping[str
 
 def _reasons(node: Node, task: TaskNeeds, job: Job, busy: Mapping[str, str]) -> Iterator[Refusal | None]:
     if node.node in busy:
-        yield Refusal("busy", f"busy with {busy[node.node]}", job=busy[node.node])
+        yield Refusal("busy", f"busy with {busy[node.node]}")
     yield barred(node, task.role, task.bound, job)
     yield unable(node, task.role, job)
     if node.link is not None and node.link.month_used_up and not job.serves:
@@ -196,7 +190,7 @@ def _short_of_disk(node: Node, job: Job) -> Refusal | None:
     free = free_disk_bytes(node)
     if free is None or node.node in job.saves.get(job.root, {}) or (need := root_bytes(node, job)) <= free:
         return None
-    return Refusal("disk", f"{need / 1e6:.0f} MB of disk needed, {free / 1e6:.0f} MB free", need=need, free=free)
+    return Refusal("disk", f"{need / 1e6:.0f} MB of disk needed, {free / 1e6:.0f} MB free")
 
 
 def unfit_for(node: Node, served: ServedVersion, job: Job) -> Refusal | None:
@@ -251,7 +245,7 @@ def short(node: Node, task: TaskNeeds, job: Job) -> Refusal | None:
 
 
 def _too_little(need: int, free: int) -> Refusal | None:
-    return Refusal("memory", f"{need / 1e6:.0f} MB needed, {free / 1e6:.0f} MB free", need=need, free=free) if need > free else None
+    return Refusal("memory", f"{need / 1e6:.0f} MB needed, {free / 1e6:.0f} MB free") if need > free else None
 
 
 # -- what workers found --------------------------------------------------------------------

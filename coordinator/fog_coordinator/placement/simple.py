@@ -1,18 +1,16 @@
-"""Simple placement: data tasks on the nodes that own the slots, the free ones on the best cloud nodes. Pure.
+"""The nodes that `nodes.select` gives the data slots, the ranking of nodes for a free task by tier, and the seats that follow. Pure.
 
 No hidden minimum: without a cloud node the best node without data takes the free tasks, and without any of those a data node does.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from functools import cache
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from fog_common.ids import TIERS
 from fog_coordinator.planning.free_tasks import FreeTask
 from fog_coordinator.state.jobs.assignments import Seat
-from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.method import Method
 from fog_learning.job.sections import Nodes
@@ -30,7 +28,7 @@ def matching(nodes: Nodes, fleet: Iterable[Node]) -> list[Node]:
     ]
 
 
-def roster(nodes: Nodes, usable: Sequence[Node], busy: Collection[str] = ()) -> tuple[list[str], str]:
+def roster(nodes: Nodes, usable: Sequence[Node], busy: Collection[str]) -> tuple[list[str], str]:
     """(node of each slot, ''), or ([], what is missing). usable: nodes that match `nodes` and may take a slot. Named ones need not be known."""
     if nodes.select.names and nodes.count is None:
         return list(nodes.select.names), ""
@@ -84,12 +82,8 @@ def seats(method: Method, tasks: Sequence[FreeTask], nodes: list[str], profiles:
             for slot, name in enumerate(nodes):
                 result.append(data_seat(role.name, slot, name, profiles.get(name), role.stateful, root_task))
     for task in tasks:
-        node, role = places.get(task.task), task.role
-        if node is not None:
-            profile = node.profile
-            seat = Seat(task.task, role.name, -1, node.node, profile.site, profile.tier, stateful=role.stateful, parent=root_task)
-            seat.index = task.index
-            result.append(seat)
+        node, role = places[task.task], task.role
+        result.append(Seat(task.task, role.name, -1, node.node, node.profile.site, node.profile.tier, role.stateful, root_task, index=task.index))
     for seat in result:
         if seat.task == root_task:
             seat.parent = ""
@@ -105,59 +99,3 @@ def data_seat(role: str, slot: int, node: str, known: Node | None, stateful: boo
     """A node that was never seen gets the first tier and site that it announces."""
     site, tier = (known.profile.site, known.profile.tier) if known else ("home", "edge")
     return Seat(data_task(role, slot), role, slot, node, site, tier, stateful=stateful, parent=parent)
-
-
-def buddies(
-    job: Job,
-    usable: Callable[[str], bool],
-    may_keep: Callable[[str, str], bool] = lambda node, role: True,
-    refusers: Mapping[str, Collection[str]] = {},
-    rate: Callable[[str], float] = lambda node: 0.0,
-    disk_rank: Callable[[str], int] = lambda node: 0,
-) -> dict[str, str]:
-    """For each stateful task another node of the job that keeps a copy of its Saves; a known buddy stays while it is usable.
-
-    usable: whether a node of the job runs a live task of it. may_keep: (node, role of the task) -> whether it may have the copy. refusers: task ->
-    nodes that kept none, which come last. Then same site first, then by `disk_rank`, the same tier, and the fewest copies; for the root
-    `disk_rank` comes before the site. In a job that compresses, a copy is much larger than an update, so that nodes with less than a
-    tenth of the best `rate` come behind the others.
-    """
-    chosen: dict[str, str] = {}
-    load: dict[str, int] = {}
-
-    @cache
-    def keepers(role: str) -> dict[str, list[Seat]]:
-        """Site -> one seat of each node there that may keep a copy."""
-        sites: dict[str, list[Seat]] = {}
-        for name, seat in {seat.node: seat for seat in job.seats}.items():
-            if usable(name) and may_keep(name, role):
-                sites.setdefault(seat.site, []).append(seat)
-        return sites
-
-    for seat in job.seating.stateful:
-        buddy, bad = job.buddies.get(seat.task, ""), refusers.get(seat.task, ())
-        if buddy in ("", seat.node, *bad) or not (usable(buddy) and may_keep(buddy, seat.role)):
-            sites = keepers(seat.role)
-            others = [other for other in sites.get(seat.site, ()) if other.node != seat.node and other.node not in bad]
-            if seat.task == job.root and all(disk_rank(other.node) for other in others):
-                others = []  # the largest writer is worth a way to another site
-            others = others or [other for site in sites.values() for other in site if other.node != seat.node]
-            if not others:
-                continue
-            least = max(rate(other.node) for other in others) / 10 if job.spec.get("compression") else 0.0
-            *_, buddy = min(
-                (
-                    other.node in bad,
-                    other.node != buddy,
-                    rate(other.node) < least,
-                    disk_rank(other.node),
-                    other.site != seat.site,
-                    other.tier != seat.tier,
-                    load.get(other.node, 0),
-                    other.node,
-                )
-                for other in others
-            )
-        chosen[seat.task] = buddy
-        load[buddy] = load.get(buddy, 0) + 1
-    return chosen

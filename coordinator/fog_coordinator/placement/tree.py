@@ -100,7 +100,7 @@ def plan(
     if topology.parents:
         return _named(topology.parents, roster, nodes, root)
     tree = Tree([], [ROOT] * len(roster), limits=dict(limits))
-    units = [_Unit(name, site_of(name, nodes), slot=slot) for slot, name in enumerate(roster)]
+    units = [_Unit(name, nodes[name].profile.site if name in nodes else "home", slot=slot) for slot, name in enumerate(roster)]
     fit = [nodes[name] for name in sorted(usable) if name in nodes and name != root]
     layers = topology.layers if topology.layers is not None else _announced(roster, nodes, fit)
     for number, layer in enumerate(layers, 1):
@@ -116,10 +116,6 @@ def plan(
     if topology.layers is None and len({unit.site for unit in units}) > 1:
         _per_site(tree, units, fit, len(layers) + 1)
     return tree
-
-
-def site_of(name: str, nodes: Mapping[str, Node]) -> str:
-    return nodes[name].profile.site if name in nodes else "home"
 
 
 def _announced(roster: Sequence[str], nodes: Mapping[str, Node], fit: Iterable[Node]) -> list[Layer]:
@@ -256,7 +252,7 @@ def grow(seats: list[Seat], roles: Sequence[Role], tree: Tree, nodes: Mapping[st
     for head in tree.heads:
         count[head.layer] = count.get(head.layer, 0) + 1
         ids.append(f"{head.layer}-{count[head.layer]}")
-    names = [f"{roles[0].name}-{each}" for each in ids] if roles else []
+    names = [f"{roles[0].name}-{each}" for each in ids]
 
     def task(index: int) -> str:
         return names[index] if index != ROOT else root_task
@@ -306,7 +302,7 @@ def cluster_of(job: Job, site: str, tier: str, root_task: str) -> str:
     return local[0] if local else root_task
 
 
-def successor(job: Job, seat: Seat, candidates: Iterable[Node], holder: str = "") -> Node | None:
+def successor(job: Job, seat: Seat, candidates: Iterable[Node], holder: str) -> Node | None:
     """The node that takes a head's task over: of its own site and tier first, then of its site, then of its tier; not one that heads
     another cluster if it can be avoided; `holder` (it has the newest Save), then the best connected."""
     heads = {other.node for other in job.seats if other.home[0] and other.task != seat.task}

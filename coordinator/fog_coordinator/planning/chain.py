@@ -11,6 +11,7 @@ are enough, because what comes behind does not depend on the way. O(n² k² keep
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
+from itertools import product
 from typing import Generic, TypeVar
 
 from msgspec import Struct
@@ -37,52 +38,21 @@ Price = Callable[[Segment[P], Segment[P] | None], float | None]
 stage, place and last may be asked: its first block is not decided yet."""
 
 
-def best_chains(blocks: int, stages: Sequence[Sequence[P]], price: Price[P], *, required: Sequence[int] = (), keep: int = 1) -> list[Way[P]]:
-    """The `keep` cheapest ways to place all blocks, cheapest first; [] if there is none. required: stages that may not be left out."""
-    must = frozenset(required)
+def best_chains(blocks: int, stages: Sequence[Sequence[P]], price: Price[P], *, keep: int = 1) -> list[Way[P]]:
+    """The `keep` cheapest ways to place all blocks, cheapest first; [] if there is none."""
     # ways that end with stage s: (blocks placed, place) -> the cheapest; each is closed, so a later stage may follow any earlier one
     ends: list[dict[tuple[int, P], list[Way[P]]]] = []
     for stage, places in enumerate(stages):
         here: dict[tuple[int, P], list[Way[P]]] = {}
-        skippable = _skippable(stage, must)
-        for place in places:
-            for last in range(1, blocks + 1):
-                found: list[Way[P]] = []
-                if not any(earlier in must for earlier in range(stage)):
-                    segment = Segment(stage, place, 0, last)
-                    _add(found, price(segment, None), None, segment)
-                for earlier in skippable:
-                    for (placed, _), ways in ends[earlier].items():
-                        if placed < last:
-                            segment = Segment(stage, place, placed, last)
-                            extra = price(segment, ways[0].segments[-1])
-                            for way in ways:
-                                _add(found, extra, way, segment)
-                if found:
-                    found.sort(key=lambda way: way.price)
-                    here[last, place] = found[:keep]
+        for place, last in product(places, range(1, blocks + 1)):
+            first = Segment(stage, place, 0, last)
+            found = [] if (alone := price(first, None)) is None else [Way(alone, (first,))]
+            for earlier in reversed(ends):
+                for (placed, _), ways in earlier.items():
+                    if placed < last and (extra := price(segment := Segment(stage, place, placed, last), ways[0].segments[-1])) is not None:
+                        found += [Way(way.price + extra, (*way.segments, segment)) for way in ways]
+            if found:
+                here[last, place] = sorted(found, key=lambda way: way.price)[:keep]
         ends.append(here)
-    done = [
-        way
-        for stage, found_ in enumerate(ends)
-        if not any(later in must for later in range(stage + 1, len(stages)))
-        for (placed, _), ways in found_.items()
-        if placed == blocks
-        for way in ways
-    ]
+    done = [way for end in ends for (placed, _), ways in end.items() if placed == blocks for way in ways]
     return sorted(done, key=lambda way: way.price)[:keep]
-
-
-def _skippable(stage: int, must: frozenset[int]) -> list[int]:
-    """Earlier stages that may come directly before this one."""
-    found = []
-    for earlier in range(stage - 1, -1, -1):
-        found.append(earlier)
-        if earlier in must:
-            break
-    return found
-
-
-def _add(found: list[Way[P]], extra: float | None, way: Way[P] | None, segment: Segment[P]) -> None:
-    if extra is not None:
-        found.append(Way(extra, (segment,)) if way is None else Way(way.price + extra, (*way.segments, segment)))

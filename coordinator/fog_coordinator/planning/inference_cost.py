@@ -3,7 +3,7 @@
     seconds = sum over segments of: the way to it + one op + its blocks + the way of the scores back to the entry
 
 Each term counts by the share of the rows that get so far, which early exits lower. Joules are those of busy cores and of bytes at both ends
-of a way; the nodes are on anyway. The search is that of training (fog_coordinator.planning.chain).
+of a way; the nodes are on anyway. The search is fog_coordinator.planning.chain.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """From a job and the nodes that are there to plans, the best first. Pure; every figure in a plan is modelled.
 
-Blocks that are cut into a segment for the data nodes (all the same one) and a segment for one free task are a chain: exact by
-placement.chain. Several free tasks: every assignment where there are few, else placement.greedy and single moves that make it better; then
+One free task: every place is priced with every cut of the model, so the choice is exact.
+Several free tasks: every assignment where there are few, else planning.greedy and single moves that make it better; then
 the choice is good but not proven best, and a memory that only one of many assignments respects may be missed.
 A method without demands is placed by tier and memory.
 """
@@ -22,7 +22,6 @@ from fog_common.ids import Id
 from fog_common.wire.control.preflight_findings import BlockReport
 from fog_common.wire.text import listed
 from fog_common.wire.types import FEW, MANY, AnyFloat, Builtins, Names, Task, Text, Whole, Word
-from fog_coordinator.planning.chain import Segment, best_chains
 from fog_coordinator.planning.cost import links_of, messaging_s, step_cost, value
 from fog_coordinator.planning.free_tasks import MOST_ASSIGNMENTS, FreeTask, free_tasks, worker_bytes
 from fog_coordinator.planning.greedy import greedy, room_for_all
@@ -30,6 +29,7 @@ from fog_learning.core.costs.demands import Demands, role_bytes
 from fog_learning.core.costs.large import large_bytes
 from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of
+from fog_learning.data.known import known_shape, known_test_examples
 from fog_learning.job.node_profile import Place
 from fog_learning.job.objectives import OBJECTIVES, Cost
 from fog_learning.job.sections import JobFile, Placing
@@ -71,8 +71,6 @@ def shortlist(candidates: Sequence[Place], owners: Collection[str], objective: s
 
 
 Told = Sequence[BlockReport]
-
-FRONTS: Final = Place("the data nodes")
 
 
 class Plan(Struct, frozen=True):
@@ -175,8 +173,6 @@ def memory_of(file: JobFile, method: Method) -> dict[str, int]:
 
 
 def model_of(file: JobFile, told: Told = ()) -> ModelSpec:
-    from fog_learning.data.known import known_shape
-
     if file.learner is not UNSET:
         blocks = tuple(BlockFacts(each.name, (), (), each.parameters, 4 * each.parameters, each.flops, 0) for each in told)
         return ModelSpec(file.learner.reference, (), 0, factory=file.learner.reference, told=blocks)
@@ -202,8 +198,6 @@ def model_of(file: JobFile, told: Told = ()) -> ModelSpec:
 
 
 def test_examples(file: JobFile) -> int:
-    from fog_learning.data.known import known_test_examples
-
     count = known_test_examples(file.data.name) if method_of(file).reads_data and file.learner is UNSET else 0
     return min(count, file.data.test_limit or count) * max(1, len(file.data.views))
 
@@ -228,7 +222,7 @@ def plans(
     if not tasks or not candidates or (data and not roster):
         return Planned(why=f"no node could run {tasks[0].task}" if tasks else "nothing is to be placed")
     table = _Table(file.placement or Placing(), options, data, tasks, tuple(roster), tuple(candidates), only or {})
-    found = table.several(keep) if len(tasks) > 1 else table.chains(keep) if options[0].blocks is not None else table.single(keep)
+    found = table.several(keep) if len(tasks) > 1 else table.single(keep)
     return Planned(tuple(found), "" if found else table.memory_sentence())
 
 
@@ -256,32 +250,15 @@ class _Table:
             roomy = [place for place in allowed if any(self._has_room(option, {task.task: place}) for option in options)]
             self.open[task.task] = shortlist(roomy, self.owners, rules.objective, len(roster))
 
-    def chains(self, keep: int) -> list[Plan]:
-        task = self.tasks[0].task
-        cuts = {option.blocks: option for option in self.options}
-        blocks = 1 + max(cut for cut in cuts if cut is not None)
-
-        def price(segment: Segment[Place], before: Segment[Place] | None) -> float | None:
-            if before is None:  # what the fronts do is priced with the trunk: both are in one maximum
-                option = cuts.get(segment.last)
-                return 0.0 if option is not None and self._fronts_fit(option) else None
-            option = cuts.get(before.last)
-            return None if option is None or segment.last != blocks else self._price(option, {task: segment.place})
-
-        found = best_chains(blocks, [[FRONTS], self.open[task]], price, required=(0, 1), keep=keep)
-        return [self._plan(cuts[way.segments[0].last], {task: way.segments[1].place}) for way in found]
-
     def single(self, keep: int) -> list[Plan]:
-        task, option = self.tasks[0].task, self.options[0]
-        found: list[Plan] = []
-        left = list(self.open[task])
-        while left and len(found) < keep and self._fronts_fit(option):
-            chosen = greedy([(task, 1.0)], {task: left}, lambda places: self._price(option, places))
-            if chosen is None:
-                break
-            found.append(self._plan(option, chosen))
-            left.remove(chosen[task])
-        return found
+        """One free task: each place with each cut of the model. Among equal prices the earlier place wins, then the earlier cut."""
+        cuts = {option.blocks: option for option in self.options if option.blocks}
+        options = self.options[:1] if self.options[0].blocks is None else [cuts[blocks] for blocks in sorted(cuts)]
+        task, options = self.tasks[0].task, list(filter(self._fronts_fit, options))
+        ways = ((option, {task: place}) for place in self.open[task] for option in options)
+        priced = [(price, option, places) for option, places in ways if (price := self._price(option, places)) is not None]
+        priced.sort(key=lambda item: item[0])
+        return [self._plan(option, places) for _, option, places in priced[:keep]]
 
     def several(self, keep: int) -> list[Plan]:
         """Of each way to run the method: every assignment of few, else the greedy one and those that differ from it in one task at a time."""

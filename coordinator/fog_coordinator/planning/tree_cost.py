@@ -57,6 +57,8 @@ class TreeHop(Struct, frozen=True):
 
 
 class TreeCosts:
+    """Prices trees over one set of nodes."""
+
     def __init__(self, work: RoundWork, places: Iterable[Place], roster: Sequence[str], assumed: LinkCosts) -> None:
         """places: of all nodes that a tree may have. roster: the node of each slot. assumed: for what nobody measures."""
         self.work, self.places, self.assumed = work, {place.node: place for place in places}, assumed

@@ -23,6 +23,8 @@ SMOOTHING: Final = 0.3
 
 
 class TreeSearch:
+    """One search, which ends when it has used up EFFORT."""
+
     def __init__(self, costs: TreeCosts, rules: Placing, roots: Sequence[str], heads: Collection[str]) -> None:
         """roots: nodes that may be the root, the likeliest first. heads: those that may head a cluster."""
         self._costs, self._rules, self._roots, self._heads = costs, rules, roots, set(heads)
@@ -52,7 +54,8 @@ class TreeSearch:
         for name in dice.sample(self._names, len(self._names)):
             if name != root:
                 parents[name] = dice.choice(inner)
-                inner += [name] * (name in self._heads)
+                if name in self._heads:
+                    inner.append(name)
         return parents
 
     def star(self, root: str) -> Parents:

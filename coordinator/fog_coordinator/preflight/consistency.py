@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from collections.abc import Iterable, Mapping
 
 import msgspec
 from msgspec.structs import replace
@@ -18,7 +17,8 @@ from fog_common.wire.types import FEW
 from fog_coordinator.preflight.frozen_base import other_base
 from fog_coordinator.preflight.learners import agree_on_learner, misfit_learner, unequal_learners
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.jobs.worker_reports import READY
+from fog_coordinator.state.jobs.worker_reports import READY, workers_of
+from fog_coordinator.state.node_lists import by_value
 from fog_coordinator.state.nodes.node_table import Registry
 from fog_learning.data.scaling import drowned, inputs_of
 from fog_learning.data.tables.columns import kinds_of
@@ -41,25 +41,20 @@ def agree(job: Job, registry: Registry) -> None:
     if root is not None and (node := registry.get(root.node)) is not None:
         profile = node.profile
         job.versions = dict(list({"foglearn": profile.version, "python": profile.python, **profile.libraries}.items())[:FEW])
-    for _, worker in _workers(job, registry):
+    for worker in workers_of(job, registry).values():
         job.classes, job.weights = job.classes or worker.classes, job.weights or worker.weights
-    job.layout = job.layout or _layout({name: worker.layout for name, worker in _workers(job, registry)}, root.node if root is not None else "")
-    if job.inputs is None and (sets := _sets(job, registry)) and not any(each.columns for each in sets.get("", {}).values()):
-        job.inputs = _inputs(job, sets)  # those with columns need a vocabulary: see lifecycle.vocabulary
+    job.layout = job.layout or _layout(
+        {name: worker.layout for name, worker in workers_of(job, registry).items()}, root.node if root is not None else ""
+    )
+    if job.inputs is None and (sets := example_sets(job, registry)) and not any(each.columns for each in sets.get("", {}).values()):
+        job.inputs = raw_inputs(job, sets)  # those with columns need a vocabulary: see vocabulary.py
 
 
-def own_examples(job: Job, registry: Registry) -> dict[str, ExampleSet]:
-    """Node -> what it has told of the job's `data.name`."""
-    return _sets(job, registry).get("", {})
+def raw_inputs(job: Job, sets: Mapping[str, Mapping[str, ExampleSet]]) -> Inputs:
+    """The job's inputs without a vocabulary. sets: as of `example_sets`.
 
-
-def raw_inputs(job: Job, registry: Registry) -> Inputs:
-    """The job's inputs without a vocabulary. ConfigError as of `_inputs`."""
-    return _inputs(job, _sets(job, registry))
-
-
-def _inputs(job: Job, sets: Mapping[str, Mapping[str, ExampleSet]]) -> Inputs:
-    """sets: as of `_sets`. ConfigError as of inputs_of, and if no node tells of the job's `data.name`."""
+    ConfigError as of inputs_of, and if no node tells of the job's `data.name`.
+    """
     data = _data(job)
     if "" not in sets:
         raise ConfigError(f"no node with data set {data.name} takes part")
@@ -77,7 +72,7 @@ def lost_columns(job: Job, registry: Registry) -> list[str]:
     """Sentences about nodes on which the job's scale leaves a column without differences."""
     if job.inputs is None:
         return []
-    every = ((name, each, job.inputs.of(data)) for data, examples in _sets(job, registry).items() for name, each in examples.items())
+    every = ((name, each, job.inputs.of(data)) for data, examples in example_sets(job, registry).items() for name, each in examples.items())
     lost = {name: drowned(each, inputs) for name, each, inputs in every if inputs is not None}
     return [
         f"{name}: after scaling, all its samples have nearly the same {listed(columns)}, because the values differ far more between the "
@@ -90,7 +85,7 @@ def lost_columns(job: Job, registry: Registry) -> list[str]:
 def note_scales(job: Job, registry: Registry, nodes: Iterable[str]) -> None:
     """Note the scales of nodes that each have their own (data.scale: per_node), for the job's result."""
     if job.inputs is not None and not job.inputs.shift:
-        every = (pair for examples in _sets(job, registry, nodes).values() for pair in examples.items())
+        every = (pair for examples in example_sets(job, registry, nodes).values() for pair in examples.items())
         job.own_moments |= {name: each.moments for name, each in every if each.moments is not None}
 
 
@@ -138,20 +133,20 @@ def _misfit_examples(examples: ExampleSet, inputs: Inputs) -> str:
 
 def _unequal_examples(job: Job, registry: Registry) -> str:
     """'' if the nodes' examples of a data set have one form, and a scale for all of them is known."""
-    sets = _sets(job, registry)
+    sets = example_sets(job, registry)
     for name, examples in sets.items():
         if why := _unequal_forms(name or _data(job).name, examples):
             return why
     try:
         if sets and "retrain" not in job.spec:
-            _inputs(job, sets)
+            raw_inputs(job, sets)
     except ConfigError as error:
         return str(error)
     return ""
 
 
 def _unequal_forms(data: str, examples: Mapping[str, ExampleSet]) -> str:
-    forms = _alike({name: (each.shape, each.features) for name, each in examples.items()})
+    forms = by_value({name: (each.shape, each.features) for name, each in examples.items()})
     if len(forms) > 1:
         every = [examples[nodes[0]] for nodes in forms]
         groups = "; ".join(f"{_have(nodes)} {_formed(examples[nodes[0]], *every)}" for nodes in forms)
@@ -160,17 +155,17 @@ def _unequal_forms(data: str, examples: Mapping[str, ExampleSet]) -> str:
         return f"the nodes' examples differ: {groups}; give every node the same columns, or choose common ones with data.features"
     kinds = {name: dict(zip(each.features, kinds_of(each), strict=False)) for name, each in examples.items()}
     for column in examples[forms[0][0]].features if any(each.columns for each in examples.values()) else ():
-        if len(alike := _alike({name: own.get(column) for name, own in kinds.items()})) > 1:
+        if len(alike := by_value({name: own.get(column) for name, own in kinds.items()})) > 1:
             groups = "; ".join(f"{_have(nodes)} {kinds[nodes[0]].get(column)}s" for nodes in alike)
             return f"column {column} is not of one kind on all nodes: {groups}; name its kind in data.kinds, or leave it out with data.ignore"
     cuts = sorted(((name, each.windows) for name, each in examples.items() if each.windows), key=lambda pair: pair[1].period)
     if other := next((pair for pair in reversed(cuts) if not pair[1].fits(cuts[0][1])), None):
         groups = "; ".join(f"{name} has {windows}" for name, windows in (cuts[0], other))
         return f"the nodes' windows differ: {groups}; resample the rows to one rate, and write their times in one unit"
-    if len(media := _alike({name: (each.image, each.text) for name, each in examples.items() if each.image or each.text})) > 1:
+    if len(media := by_value({name: (each.image, each.text) for name, each in examples.items() if each.image or each.text})) > 1:
         groups = "; ".join(f"{_have(nodes)} {examples[nodes[0]].image or examples[nodes[0]].text}" for nodes in media)
         return f"the nodes read their images or texts in different ways: {groups}; name the column of a text in data.features"
-    usual = _alike({name: each.shift for name, each in examples.items()})
+    usual = by_value({name: each.shift for name, each in examples.items()})
     if len(usual) > 1:
         groups = "; ".join(f"{_have(nodes)} {'bytes' if examples[nodes[0]].shift else 'other values'}" for nodes in usual)
         return f"data set {data} is usually stored as bytes (0 to 255): {groups}; give every node the same files"
@@ -179,8 +174,11 @@ def _unequal_forms(data: str, examples: Mapping[str, ExampleSet]) -> str:
 
 def _unequal_classes(job: Job, registry: Registry) -> str:
     """'' if the labels of all nodes mean the same. Each node numbers words by itself, so all need the same words."""
-    classes = {name: worker.classes for name, worker in _workers(job, registry) if worker.classes}
-    outputs, meanings = _alike({name: each.outputs for name, each in classes.items()}), _alike({name: each.digest for name, each in classes.items()})
+    classes = {name: worker.classes for name, worker in workers_of(job, registry).items() if worker.classes}
+    outputs, meanings = (
+        by_value({name: each.outputs for name, each in classes.items()}),
+        by_value({name: each.digest for name, each in classes.items()}),
+    )
     if len(meanings) > 1:
         groups = "; ".join(f"{_have(nodes)} {_meant(classes[nodes[0]])}" for nodes in meanings)
         return f"the nodes' labels do not mean the same: {groups}; give every node all classes under the same names, or number them from 0"
@@ -194,8 +192,8 @@ def _unequal_classes(job: Job, registry: Registry) -> str:
 
 def _unequal_public(job: Job, registry: Registry) -> str:
     """'' if all nodes with data have the same public rows."""
-    digests = {name: worker.classes.public for name, worker in _workers(job, registry) if worker.classes}
-    sets = _alike(digests)
+    digests = {name: worker.classes.public for name, worker in workers_of(job, registry).items() if worker.classes}
+    sets = by_value(digests)
     if len(sets) < 2:
         return ""
     groups = "; ".join(f"{_have(nodes)} {digests[nodes[0]] or 'none'}" for nodes in sets)
@@ -204,21 +202,13 @@ def _unequal_public(job: Job, registry: Registry) -> str:
 
 def _unequal_weights(job: Job, registry: Registry) -> str:
     """'' if all nodes begin with the same weights."""
-    digests = {name: worker.weights for name, worker in _workers(job, registry)}
-    files = _alike(digests)
+    digests = {name: worker.weights for name, worker in workers_of(job, registry).items()}
+    files = by_value(digests)
     if len(files) < 2:
         return ""
     name = (job.spec.get("model") or {}).get("weights", "")
     groups = "; ".join(f"{_have(nodes)} {digests[nodes[0]] or 'none'}" for nodes in files)
     return f"model.weights {name} is not the same file on all nodes: {groups}; copy one of them to all"
-
-
-def _alike(of: Mapping[str, Any]) -> list[list[str]]:
-    """Groups of nodes with the same value, the first node's group first."""
-    groups: dict[Any, list[str]] = {}
-    for name, value in of.items():
-        groups.setdefault(value, []).append(name)
-    return list(groups.values())
 
 
 def _have(nodes: list[str]) -> str:
@@ -240,10 +230,10 @@ def _data(job: Job) -> Data:
     return msgspec.convert(job.spec.get("data", {}), Data)
 
 
-def _sets(job: Job, registry: Registry, nodes: Iterable[str] | None = None) -> dict[str, dict[str, ExampleSet]]:
+def example_sets(job: Job, registry: Registry, nodes: Iterable[str] | None = None) -> dict[str, dict[str, ExampleSet]]:
     """Data set, as ExampleSet.data names it -> node -> its examples; those of the job's `data.name` come first."""
     found: dict[str, dict[str, ExampleSet]] = {data: {} for data in ("", *(view.data for view in _data(job).seen.values() if view.data))}
-    for node, worker in _workers(job, registry, nodes):
+    for node, worker in workers_of(job, registry, nodes).items():
         for each in (worker.examples, *worker.examples.others) if worker.examples is not None else ():
             if each.data in found:
                 found[each.data][node] = each
@@ -254,11 +244,3 @@ def _meant(classes: ClassSet) -> str:
     if not classes.digest:
         return f"the numbers 0 to {classes.labels - 1}"
     return ", ".join(classes.names) + (f" and {classes.labels - len(classes.names)} more" if classes.labels > len(classes.names) else "")
-
-
-def _workers(job: Job, registry: Registry, nodes: Iterable[str] | None = None) -> Iterator[tuple[str, WorkerState]]:
-    """nodes: None for all of the job."""
-    for name in sorted(job.participants() if nodes is None else nodes):
-        node = registry.get(name)
-        if node is not None and job.id in node.workers:
-            yield name, node.workers[job.id]

@@ -9,7 +9,7 @@ from fog_common.wire.data.inputs import FlowerStrategy
 from fog_common.wire.text import listed
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import Entry
-from fog_coordinator.state.jobs.worker_reports import worker_of
+from fog_coordinator.state.jobs.worker_reports import workers_of
 from fog_coordinator.state.nodes.node_table import Registry
 from fog_learning.job.flower import call_text, checked_arguments, strategy_text
 from fog_learning.job.sections import job_spec
@@ -35,8 +35,7 @@ def take_flower_strategy(entry: Entry, registry: Registry) -> str | None:
     if amended is None:
         return None
     entry.replace_spec(job_spec(amended))
-    workers = {name: worker_of(job, registry.get(name)) for name in sorted(job.participants())}
-    job.stale = {name: worker.incarnation for name, worker in workers.items() if worker is not None}
+    job.stale = {name: worker.incarnation for name, worker in workers_of(job, registry).items()}
     return f"the workers start again with the ServerApp's strategy, {strategy_text(amended)}"
 
 
@@ -48,9 +47,8 @@ def strategy_note(entry: Entry) -> str:
 def _agreed(job: Job, registry: Registry) -> FlowerStrategy | None:
     """Nodes that do not run the app, and older ones, report none."""
     groups: list[tuple[FlowerStrategy, list[str]]] = []
-    for name in sorted(job.participants()):
-        worker = worker_of(job, registry.get(name))
-        if worker is None or worker.examples is None or (strategy := worker.examples.flower) is UNSET:
+    for name, worker in workers_of(job, registry).items():
+        if worker.examples is None or (strategy := worker.examples.flower) is UNSET:
             continue
         try:
             checked_arguments(strategy)

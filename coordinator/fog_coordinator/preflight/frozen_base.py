@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.text import listed
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.jobs.worker_reports import READY
+from fog_coordinator.state.jobs.worker_reports import READY, workers_of
 from fog_coordinator.state.nodes.node_table import Registry
 
 SAME_BASE = "write the initial weights with `fogctl models init` and name that file in model.weights"
@@ -20,9 +20,8 @@ SAME_BASE = "write the initial weights with `fogctl models init` and name that f
 def agree_on_base(job: Job, registry: Registry) -> str:
     """Mark a job that is about to begin, if all its ready workers have the same frozen base. Returns a line for the job's log, or ''."""
     nodes: dict[str, list[str]] = {}
-    for name in sorted(job.participants()):
-        worker = node.workers.get(job.id) if (node := registry.get(name)) is not None else None
-        if worker is not None and worker.phase == READY:
+    for name, worker in workers_of(job, registry).items():
+        if worker.phase == READY:
             nodes.setdefault(worker.frozen or "", []).append(name)
     if job.inputs is None or not any(nodes):
         return ""

@@ -19,6 +19,8 @@ from fog_common.wire.text import listed
 from fog_common.wire.types import LARGEST
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_warnings import record_warnings
+from fog_coordinator.state.jobs.worker_reports import workers_of
+from fog_coordinator.state.node_lists import by_value
 from fog_coordinator.state.nodes.node_table import Registry
 from fog_learning.core.costs.demands import LIGHT_BYTES, TRAIN
 from fog_learning.core.method import Method
@@ -54,8 +56,7 @@ class Report(NamedTuple):
 
 
 def _workers(job: Job, registry: Registry) -> dict[str, WorkerState]:
-    workers = ((name, node.workers.get(job.id)) for name in sorted(job.participants()) if (node := registry.get(name)) is not None)
-    return {name: worker for name, worker in workers if worker is not None and worker.layout}
+    return {name: worker for name, worker in workers_of(job, registry).items() if worker.layout}
 
 
 def _reports(job: Job, registry: Registry) -> dict[str, Report]:
@@ -69,10 +70,7 @@ def _reports(job: Job, registry: Registry) -> dict[str, Report]:
 
 def _groups(of: Mapping[str, _T], key: Callable[[_T], Hashable]) -> list[list[str]]:
     """The nodes by key, the largest group first."""
-    groups: dict[Hashable, list[str]] = {}
-    for name, value in of.items():
-        groups.setdefault(key(value), []).append(name)
-    return sorted(groups.values(), key=len, reverse=True)
+    return sorted(by_value({name: key(value) for name, value in of.items()}), key=len, reverse=True)
 
 
 def _usual(reports: Mapping[str, Report]) -> Report:

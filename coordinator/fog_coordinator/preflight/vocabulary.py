@@ -6,7 +6,7 @@ from fog_common.errors import ConfigError, WireError
 from fog_common.identity.interfaces import Keys
 from fog_common.sealing.vocabulary import Vocabulary, check_words, opened_words, words_of
 from fog_common.wire.data.inputs import ExampleSet, Inputs
-from fog_coordinator.preflight.consistency import own_examples, raw_inputs
+from fog_coordinator.preflight.consistency import example_sets, raw_inputs
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import Entry
 from fog_coordinator.state.nodes.node_table import Registry
@@ -17,10 +17,11 @@ from fog_learning.models import resolve_model
 
 def encoded_inputs(job: Job, registry: Registry, keys: Keys | None) -> Inputs | None:
     """Make the inputs of a job whose preflight has passed; None if its columns are plain numbers. ConfigError if it has no usable vocabulary."""
-    told = own_examples(job, registry)
+    sets = example_sets(job, registry)
+    told = sets.get("", {})
     if not any(examples.columns for examples in told.values()):
         return None
-    raw = raw_inputs(job, registry)
+    raw = raw_inputs(job, sets)
     words = (_words(job, node, examples, keys) for node, examples in told.items())
     return widened(raw, fleet_vocabulary(raw.features, kinds_of(raw), words))
 

@@ -30,6 +30,8 @@ class CheckOutcome(Struct, frozen=True):
 
 
 class CheckQueue:
+    """The checks that wait or run, in order, and the reasons of those that have failed lately."""
+
     def __init__(self, tables: Tables, out: EffectQueue) -> None:
         self._out = out
         self._checks = {int(key[0]): msgspec.json.decode(body, type=CheckModel) for key, body in tables.get("checks", [])}

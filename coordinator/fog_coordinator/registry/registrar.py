@@ -147,8 +147,8 @@ class Registrar:
                 exports={} if outcome.export is None else {outcome.export.precision: outcome.export},
             )
             self.add(now, version)
-        elif (row := self._audit.refused(now, check.user, PushModel.verb, check.name, outcome.why)) is not None:
-            self._out.write(row)
+        else:
+            self._audit.refused(now, check.user, PushModel.verb, check.name, outcome.why)
 
     def _prune(self, now: float, newest: ModelVersion, keep: int) -> None:
         """Each operator's versions count apart, or one could delete those of another by pushing."""
@@ -157,8 +157,7 @@ class Registrar:
         for version in own[:-keep]:
             if not (version.tags or version.ref in used or version.ref in self._spared):
                 self._models.remove(version.name, version.number)
-                if (row := self._audit.changed(now, COORDINATOR, "", RemoveModel.verb, f"{version.ref} keep={keep}")) is not None:
-                    self._out.write(row)
+                self._audit.changed(now, COORDINATOR, "", RemoveModel.verb, f"{version.ref} keep={keep}")
 
     def _digests(self) -> Iterator[str]:
         """Of the files that must stay. A record that cannot be read may name any file."""

@@ -49,6 +49,8 @@ def check_of(version: ModelVersion, claimed: Export | None = None) -> CheckModel
 
 
 class ModelRegistry:
+    """All versions of all models. Each change is written to the journal."""
+
     def __init__(self, tables: Tables, out: EffectQueue) -> None:
         self._out = out
         self.checks = CheckQueue(tables, out)

@@ -42,13 +42,12 @@ from fog_coordinator.serving.segment_nodes import restore_rooms
 from fog_coordinator.serving.versions import cutting_of, restore_scales
 from fog_coordinator.state.effects import Tell
 from fog_coordinator.state.jobs.assignments import Seat
-from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job import Job, new_job
 from fog_coordinator.state.jobs.job_table import Entry
 from fog_coordinator.state.jobs.worker_reports import READY, note_saves
 from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
-from fog_learning.validation.job_reader import rounds_of
 
 SHOW_S: Final = 10.0
 """Time in which a node shows a newer table that it claims to know."""
@@ -70,6 +69,8 @@ class _Showing:
 
 
 class Adoption:
+    """Asks nodes for the tables of jobs that the journal lacks or has in an older state, and takes these jobs over."""
+
     def __init__(self, fleet_state: FleetState) -> None:
         self._fleet_state = fleet_state
         self._asked: dict[tuple[str, bool], float] = {}
@@ -121,9 +122,9 @@ class Adoption:
 
     def holders(self, name: str) -> list[Node]:
         """Nodes that run or hold a job that is not taken over."""
-        return (
-            [] if name in self._fleet_state.book else [node for node in self._fleet_state.registry if name in self._fleet_state.desk.untouched(node)]
-        )
+        if name in self._fleet_state.book:
+            return []
+        return [node for node in self._fleet_state.registry if name in self._fleet_state.desk.untouched(node)]
 
     def dismiss(self, name: str) -> bool:
         """End a job that nodes have and that is not taken over; False if there is none."""
@@ -287,7 +288,7 @@ class Adoption:
         self._part_since.pop(name, None)
         entry, idle = fleet_state.book.get(name), self._is_idle(table)
         if entry is None:
-            entry = fleet_state.book.add(new_job(now, table, file, method))
+            entry = fleet_state.book.add(_job_from_table(now, table, file, method))
             entry.job.inherited = inherited_account(table.spec, fleet_state.models)
             fleet_state.log(now, entry.job, f"taken over from {node}: this coordinator did not know it")
         else:
@@ -362,23 +363,13 @@ def _merged(old: Placement, part: Placement) -> Placement | None:
     return replace(part, view=part.view + 1, tasks=tuple(rows.values()), buddies=old.buddies | part.buddies, partial=False)
 
 
-def new_job(now: float, table: DesiredJob, file: JobFile, method: Method) -> Job:
+def _job_from_table(now: float, table: DesiredJob, file: JobFile, method: Method) -> Job:
     """A job that is known only by its table. Its plan and its first rounds are lost."""
-    return Job(
-        id=table.job,
-        name=file.name,
-        user=table.user,
-        token=f"{table.job}/{table.submitted_at}",
-        spec=table.spec,
-        method=method.name,
-        root_role=method.root,
-        lockstep=method.lockstep,
-        rounds=rounds_of(file),
-        submitted_at=table.submitted_at or now,
-        order=0,
-        replanned=True,
-        sealed=table.grant is not None if table.pause is UNSET else table.pause.sealed,
-    )
+    token = f"{table.job}/{table.submitted_at}"
+    job = new_job(file, method, table.spec, id=table.job, user=table.user, token=token, submitted_at=table.submitted_at or now)
+    job.replanned = True
+    job.sealed = table.grant is not None if table.pause is UNSET else table.pause.sealed
+    return job
 
 
 def seat_tasks(now: float, job: Job, table: DesiredJob, file: JobFile, method: Method) -> None:
@@ -439,7 +430,7 @@ def _seat_row(now: float, job: Job, table: DesiredJob, file: JobFile, method: Me
 
 
 def _seat(now: float, peer: Peer, method: Method, fetch: Mapping[str, str], index: Mapping[str, int]) -> Seat:
-    """A head counts as at home where it is; a task that is not live counts as one that ran, until its node says more (moves.live.goes_on)."""
+    """A head counts as at home where it is; a task that is not live counts as one that ran, until its node says more (moves.live_workers.goes_on)."""
     role = method.role(peer.role)
     return Seat(
         task=peer.task,

@@ -100,7 +100,7 @@ def _watch(core: Core, now: float, loop: Loop) -> str:
     loop.using = {name: each.labels_total for name, each in labels.captures.items()}
     loop.running = replace(file, job={**file.job, "nodes": {**file.job.get("nodes", {}), "select": {"names": nodes}, "count": None}})
     core.loops.write(loop)
-    core.note(core.audit.changed(now, loop.user, loop.token("begin"), "loop.cycle", f"{file.model} cycle={number}"))
+    core.audit.changed(now, loop.user, loop.token("begin"), "loop.cycle", f"{file.model} cycle={number}")
     return _advance(core, now, loop, cycle)
 
 

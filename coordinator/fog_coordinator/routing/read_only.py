@@ -22,6 +22,8 @@ from fog_coordinator.state.nodes.unknown_nodes import Strangers
 
 
 class ReadOnlyExchange(Exchange):
+    """Answers requests that only read and follows which nodes are online, and drops every other effect."""
+
     def __init__(self, fleet: str, core: Core, boots: int, publish: Callable[[str, bytes], None], space: Space | None = None) -> None:
         super().__init__(fleet, core, boots, publish, space)
         self._strangers = Strangers(core.rules.resend_s)

@@ -1,4 +1,4 @@
-"""Letters with blobs: results of jobs come in. One endpoint per job."""
+"""Receives the results of jobs, which come in chunks. Each job has its own endpoint. Pure."""
 
 from __future__ import annotations
 
@@ -46,8 +46,7 @@ class Came:
 
     @property
     def weights(self) -> memoryview | None:
-        ref = self.result.refs.get("weights") or next(iter(self.result.refs.values()), None)
-        return self.mailbox.blobs.get(ref.digest) if ref is not None else None
+        return self.mailbox.blobs.get(self.digest)
 
     @property
     def kept(self) -> dict[int, Blob]:
@@ -86,8 +85,8 @@ class ResultIntake:
         boots: int,
         publish: Callable[[str, bytes], None],
         address_of: Callable[[str, str], tuple[str, str] | None],
-        sealer_of: Callable[[str], Sealer | None] = lambda job: None,
-        space: Space | None = None,
+        sealer_of: Callable[[str], Sealer | None],
+        space: Space | None,
     ) -> None:
         """boots: grows with every start of the coordinator: its incarnation as a sender.
 
@@ -143,14 +142,13 @@ class ResultIntake:
         for mailbox in list(self._mailboxes.values()):
             self._pump(mailbox)
 
-    def _open(self, kind: str) -> Mailbox:
+    def _open(self, kind: str) -> None:
         blobs, limits = MemoryBlobs(), TransferLimits(guest_bytes=0)
         me = Address(COORDINATOR, CLOUD_SITE, "cloud", kind)
         job = kind.split("~", 1)[1]
         endpoint = Endpoint(me, self._fleet, job, self._boots, blobs, limits, sealer=self._sealer_of(job), space=self._space)
         endpoint.address_of = lambda node: self._sender(kind, node)
-        mailbox = self._mailboxes[kind] = Mailbox(endpoint, blobs)
-        return mailbox
+        self._mailboxes[kind] = Mailbox(endpoint, blobs)
 
     def _sender(self, kind: str, node: str) -> Address | None:
         """Address of a node that may send letters to this kind's mailbox."""

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.access_control import AuditEntry
 from fog_common.wire.text import printable
-from fog_coordinator.state.effects import Row
+from fog_coordinator.state.effects import EffectQueue, Row
 
 LONGEST: Final = 5000
 """Entries; the oldest go."""
@@ -21,17 +21,16 @@ USERS: Final = 1000
 WIDEST: Final = 200
 """Characters of a field."""
 
-_encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(AuditEntry)
 
-
-def decode_entry(body: bytes) -> AuditEntry:
-    return _decoder.decode(body)
+decode_entry = msgspec.msgpack.Decoder(AuditEntry).decode
 
 
 class Audit:
-    def __init__(self, rows: Iterable[bytes] = ()) -> None:
+    """The entries of the audit log. It also recognises a request that comes a second time."""
+
+    def __init__(self, rows: Iterable[bytes], out: EffectQueue) -> None:
         """rows: of the journal, in any order."""
+        self._out = out
         self._entries = {entry.number: entry for entry in sorted(map(decode_entry, rows), key=lambda entry: entry.number)}
         self._next = max(self._entries, default=-1) + 1
         self._refused: dict[tuple[str, str], int] = {}
@@ -47,27 +46,27 @@ class Audit:
         """Whether the request with this id was the user's last change."""
         return self._done.get(user, ())[:2] == (request, verb)
 
-    def changed(self, now: float, user: str, request: str, verb: str, what: str) -> Row | None:
-        """request: its id. None for the user's last change once more."""
+    def changed(self, now: float, user: str, request: str, verb: str, what: str) -> None:
+        """request: its id. The user's last change is not logged a second time."""
         if self._done.get(user) == (request, verb, what):
-            return None
+            return
         if len(self._done) >= USERS:
             self._done.clear()
         self._done[user] = (request, verb, what)
-        return self._add(now, user, verb, what, "done")
+        self._add(now, user, verb, what, "done")
 
-    def refused(self, now: float, user: str, verb: str, what: str, why: str) -> Row | None:
-        """None if the journal need not know yet that it happened again."""
+    def refused(self, now: float, user: str, verb: str, what: str, why: str) -> None:
         user, verb = printable(user, WIDEST), printable(verb, WIDEST)
         before = self._entries.get(self._refused.get((user, verb), -1))
         if before is None or now - before.at >= TOGETHER_S:
-            row = self._add(now, user, verb, what, why)
+            self._add(now, user, verb, what, why)
             self._refused[user, verb] = self._next - 1
-            return row
+            return
         entry = self._entries[before.number] = replace(before, times=before.times + 1)
-        return _row(entry) if entry.times & (entry.times - 1) == 0 else None  # 2, 4, 8 …: a flood must not keep the disk busy
+        if entry.times & (entry.times - 1) == 0:  # 2, 4, 8 …: a flood must not keep the disk busy
+            self._write(entry)
 
-    def _add(self, now: float, user: str, verb: str, what: str, outcome: str) -> Row:
+    def _add(self, now: float, user: str, verb: str, what: str, outcome: str) -> None:
         user, verb, what, outcome = (printable(text, WIDEST) for text in (user, verb, what, outcome))
         entry = self._entries[self._next] = AuditEntry(self._next, now, user, verb, what, outcome)
         self._next += 1
@@ -75,8 +74,7 @@ class Audit:
             gone = self._entries.pop(next(iter(self._entries)))
             if self._refused.get((gone.user, gone.verb)) == gone.number:
                 del self._refused[gone.user, gone.verb]
-        return _row(entry)
+        self._write(entry)
 
-
-def _row(entry: AuditEntry) -> Row:
-    return Row("audit", (entry.number % LONGEST,), _encoder.encode(entry))
+    def _write(self, entry: AuditEntry) -> None:
+        self._out.write(Row("audit", (entry.number % LONGEST,), msgspec.msgpack.encode(entry)))

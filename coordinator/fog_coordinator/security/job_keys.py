@@ -51,6 +51,8 @@ class KeyEpoch:
 
 
 class JobKeys:
+    """The current key of each sealed job, and its wrapped copies for the job's nodes."""
+
     def __init__(self, nonce: str, keys: Keys | None) -> None:
         """nonce: of this process. keys: without them no node has a holder, and so no job has members."""
         self._nonce, self._keys = nonce, keys

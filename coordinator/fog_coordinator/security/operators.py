@@ -8,7 +8,7 @@ from fog_common.wire.api.access_control import ROLES, OperatorRole
 
 
 class Operators:
-    def __init__(self, roles: Mapping[str, OperatorRole] | None = None) -> None:
+    def __init__(self, roles: Mapping[str, OperatorRole] | None) -> None:
         """roles: of the configuration, by user; None: it has no `operators:`, and every operator may do all."""
         self.open = roles is None
         self._roles = dict(roles or {})

@@ -33,6 +33,8 @@ decode_name = msgspec.msgpack.Decoder(NameRow).decode
 
 
 class Revocations:
+    """The revoked names, which the broker is told to bar, and the serial numbers for the revocation list."""
+
     def __init__(self, rows: Mapping[str, bytes], users: BrokerUsers, out: EffectQueue) -> None:
         """rows: name -> body in the journal."""
         self._users, self._out = users, out

@@ -40,6 +40,8 @@ class _Call:
 
 
 class Callers:
+    """Checks the signatures and the age of operators' requests, and seals the replies."""
+
     def __init__(self, nonce: str, credentials: Credentials, wall: WallClock) -> None:
         self._nonce, self._credentials, self._wall = nonce, credentials, wall
         self._calls: OrderedDict[tuple[str, str], _Call] = OrderedDict()

@@ -27,6 +27,8 @@ TARGETS: Final = 32
 
 
 class Ingress:
+    """Admits an operator to a serving job, and tells it which tasks to send inference requests to."""
+
     def __init__(self, fleet_state: FleetState, operators: Operators) -> None:
         """Users that are no operators any more leave the tables with the next view."""
         self._fleet_state, self._operators = fleet_state, operators

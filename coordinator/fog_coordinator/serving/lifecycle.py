@@ -46,7 +46,7 @@ def check_service(file: JobFile, book: JobTable, models: ModelRegistry, registry
 
 
 def admit_services(now: float, fleet_state: FleetState) -> Iterator[tuple[Job, str]]:
-    """Start the serving jobs that can start. Yields as lifecycle.admission.admit does."""
+    """Start the serving jobs that can start. Yields as jobs.admission.admit does."""
     for entry in sorted(
         (entry for entry in fleet_state.book if entry.job.serves and entry.job.state in (WAITING, QUEUED)), key=lambda each: each.job.order
     ):

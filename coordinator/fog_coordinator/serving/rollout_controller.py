@@ -37,6 +37,8 @@ SILENT_S: Final = 30.0
 
 
 class Director:
+    """Steps the rollouts of all serving jobs, and corrects the memory that their nodes keep for them."""
+
     def __init__(self, fleet_state: FleetState) -> None:
         self._fleet_state = fleet_state
         self._last: dict[str, tuple[float, dict[str, float]]] = {}

@@ -1,13 +1,10 @@
-"""A rollout in words: where it stands, and how a person goes on; and a chain in words. Pure."""
+"""A rollout in words: where it stands, and how a person goes on. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from fog_common.wire.serving.deployment import Export
-from fog_common.wire.serving.split import SegmentChain
 from fog_common.wire.text import listed
-from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.serving.rollout import Rollout
 from fog_coordinator.state.serving.rollout_gates import SECOND_LOOK, accuracies, failed_gates
 
@@ -67,13 +64,3 @@ def _progress(rollout: Rollout) -> str:
     else:
         text = f"{'only ' * rollout.stalled}{counts.requests} of {needed} shadowed requests"
     return f"{text} ({counts.skipped} more were beyond method.shadow_budget)" if counts.skipped else text
-
-
-def chain_text(job: Job, chain: SegmentChain, export: Export) -> str:
-    """'c1 on pi-1, c2 to head on cloud-1'."""
-    names, parts = list(export.borders), []
-    for task in chain.tasks:
-        if (blocks := chain.blocks_of(task, len(names))) and (seat := job.seat(task)) is not None:
-            span = "all blocks" if len(blocks) == len(names) else " to ".join(dict.fromkeys((names[blocks[0]], names[blocks[-1]])))
-            parts.append(f"{span} on {seat.node}")
-    return ", ".join(parts)

@@ -32,10 +32,6 @@ NAMED: Final = 3
 """Reasons that one sentence names."""
 
 
-def segment_role(method: Method) -> str:
-    return next(role.name for role in method.roles if role.bound == "free")
-
-
 def room_on(job: Job, node: Node) -> int:
     """Bytes that a worker of the job could use for blocks there."""
     if (told := job.spec["resources"]["memory_mb"]) is not None:
@@ -56,7 +52,8 @@ class HelperPool:
     """The nodes that could help, as of the time when it was made."""
 
     def __init__(self, job: Job, file: JobFile, method: Method, registry: Registry) -> None:
-        self._job, self._role, self._registry = job, segment_role(method), registry
+        self._job, self._registry = job, registry
+        self._role = next(role.name for role in method.roles if role.bound == "free")
         self._where = where = where_of(file, self._role) or Where()
         self._named = bool(where.tier or where.site or where.names or where.labels)
         self.entries = {node.node for node in simple.matching(file.nodes, registry)}.union(job.roster)

@@ -13,11 +13,11 @@ from collections.abc import Mapping
 from typing import Final
 
 from fog_common.ids import TIERS
+from fog_common.wire.serving.deployment import Export
 from fog_common.wire.serving.split import SegmentChain, SplitState
 from fog_common.wire.text import printable
 from fog_common.wire.types import LARGEST
 from fog_coordinator.planning.inference_cost import ChainPrices, Seated
-from fog_coordinator.serving.rollout_text import chain_text
 from fog_coordinator.serving.segment_nodes import HelperPool, room_on
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
@@ -38,6 +38,16 @@ STARTING: Final = "its worker does not run yet"
 UNREPORTED: Final = SplitState()
 
 
+def chain_text(job: Job, chain: SegmentChain, export: Export) -> str:
+    """'c1 on pi-1, c2 to head on cloud-1'."""
+    names, parts = list(export.borders), []
+    for task in chain.tasks:
+        if (blocks := chain.blocks_of(task, len(names))) and (seat := job.seat(task)) is not None:
+            span = "all blocks" if len(blocks) == len(names) else " to ".join(dict.fromkeys((names[blocks[0]], names[blocks[-1]])))
+            parts.append(f"{span} on {seat.node}")
+    return ", ".join(parts)
+
+
 class CutChooser:
     """One look at one entry, whose node is there."""
 
@@ -46,14 +56,8 @@ class CutChooser:
         node = registry.get(seat.node)
         assert job.serving is not None and job.serving.cutting is not None and node is not None
         self._now, self._job, self._task, self._node = now, job, seat.task, node
-        self._serving, self._cutting, self._registry, self._pool, self._rules, self._busy = (
-            job.serving,
-            job.serving.cutting,
-            registry,
-            pool,
-            rules,
-            busy,
-        )
+        self._serving, self._cutting = job.serving, job.serving.cutting
+        self._registry, self._pool, self._rules, self._busy = registry, pool, rules, busy
         self._cuts = self._cutting.entries.setdefault(seat.task, EntryCuts())
         self.lines: list[str] = []
         """For the job's log."""

@@ -60,6 +60,8 @@ class _Memory:
 
 
 class Cutter:
+    """Keeps the cuts and helpers of all jobs with split inference up to date."""
+
     def __init__(self, fleet_state: FleetState) -> None:
         self._fleet_state = fleet_state
         self._jobs: dict[str, _Memory] = {}

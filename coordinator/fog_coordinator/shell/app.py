@@ -9,7 +9,7 @@ import fcntl
 import logging
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -72,7 +72,7 @@ def run(config: File = None, broker: Broker = None, fleet: Fleet = None, state: 
     Running jobs continue while the coordinator is down, and it takes them over again when it starts.
     If another coordinator leads with the same journal in PostgreSQL, this one stands by.
     """
-    _guarded(lambda: serve(*_settings(config, broker, fleet, state, debug)))
+    raise typer.Exit(serve(*_settings(config, broker, fleet, state, debug)))
 
 
 @app.command()
@@ -81,27 +81,23 @@ def check(config: File = None, broker: Broker = None, fleet: Fleet = None, state
 
     Exit codes: 0 ok, 2 bad configuration, 4 another coordinator uses the state folder.
     """
-
-    def action() -> int:
-        settings, questions = _settings(config, broker, fleet, state, debug)
-        if questions:
-            raise ConfigError("; ".join(questions))
-        METHODS.allow(settings.methods)
-        _credentials(settings)
-        check_plain_text(settings.broker)
-        tls_context(settings.broker)
-        folder = state_dir(settings)
-        with _locked(folder):
-            rows = _checked_rows(settings, folder)
-        broker_at, nodes, jobs = settings.broker.where, rows["nodes"], rows["jobs"]
-        if json:
-            typer.echo(json_envelope.ok({"fleet": settings.fleet, "broker": broker_at, "state_dir": str(folder), "nodes": nodes, "jobs": jobs}))
-            return 0
+    settings, questions = _settings(config, broker, fleet, state, debug)
+    if questions:
+        raise ConfigError("; ".join(questions))
+    METHODS.allow(settings.methods)
+    _credentials(settings)
+    check_plain_text(settings.broker)
+    tls_context(settings.broker)
+    folder = state_dir(settings)
+    with _locked(folder):
+        rows = _checked_rows(settings, folder)
+    broker_at, nodes, jobs = settings.broker.where, rows["nodes"], rows["jobs"]
+    if json:
+        typer.echo(json_envelope.ok({"fleet": settings.fleet, "broker": broker_at, "state_dir": str(folder), "nodes": nodes, "jobs": jobs}))
+    else:
         typer.echo(f"ok: fleet {settings.fleet}, broker {broker_at}, state in {folder}")
         typer.echo(f"    {nodes} nodes, {jobs} jobs in the journal")
-        return 0
-
-    _guarded(action)
+    raise typer.Exit(0)
 
 
 @app.command()
@@ -284,10 +280,6 @@ def _locked(folder: Path) -> Any:
         lock.close()
         raise Refused(f"{folder} is in use by another coordinator; stop it, or give this one its own state_dir") from None
     return lock
-
-
-def _guarded(action: Callable[[], int]) -> None:
-    raise typer.Exit(action())
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

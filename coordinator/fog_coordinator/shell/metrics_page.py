@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import logging
 import queue
-import time
 from collections.abc import Callable
 from typing import Final
 
@@ -52,9 +51,9 @@ class LookAsked:
 class Scrapes:
     """The three pages. ask: puts into the inbox."""
 
-    def __init__(self, ask: Callable[[LookAsked], None], clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, ask: Callable[[LookAsked], None]) -> None:
         self._ask = ask
-        self._exposition = Exposition(self._samples, clock=clock)
+        self._exposition = Exposition(self._samples)
 
     def serve(self, host: str, port: int) -> Pages:
         """ConfigError if the port cannot be had."""

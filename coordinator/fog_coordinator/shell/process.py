@@ -49,6 +49,8 @@ def open_journal(config: CoordinatorConfig, folder: Path, lease: Lease | None = 
 
 
 class Process:
+    """Holds what outlives a change of leader, such as the stores and the metrics pages, and runs a Service while it leads."""
+
     def __init__(self, config: CoordinatorConfig, credentials: Credentials, folder: Path) -> None:
         """folder: of the state, which the caller has locked."""
         self._config, self._credentials, self._folder = config, credentials, folder

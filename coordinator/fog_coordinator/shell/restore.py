@@ -59,11 +59,9 @@ def restore(file: Path, state: Path, config: Path | None) -> Manifest:
 
 def remaining_steps(manifest: Manifest, state: Path, config: Path | None) -> list[str]:
     """What a person has to do before the configuration finds all that was restored."""
-    steps = (
-        [f"remove `journal` from {manifest.config}: the journal is now {state / JOURNAL_FILE}; or run `fog-coordinator migrate`"]
-        if manifest.journal_url
-        else []
-    )
+    steps = []
+    if manifest.journal_url:
+        steps.append(f"remove `journal` from {manifest.config}: the journal is now {state / JOURNAL_FILE}; or run `fog-coordinator migrate`")
     if manifest.state_dir and Path(manifest.state_dir).expanduser().resolve() != state.resolve():
         steps.append(f"the state was in {manifest.state_dir}; start the coordinator with {state} as its state_dir")
     if config is not None:

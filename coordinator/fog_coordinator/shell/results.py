@@ -27,6 +27,8 @@ log = logging.getLogger(__name__)
 
 
 class Results:
+    """The folder `results` in the coordinator's state."""
+
     def __init__(self, folder: Path) -> None:
         """folder: in the state folder."""
         self.folder = folder

@@ -89,7 +89,7 @@ def incarnation(now: float, boots: int) -> int:
 
 
 class Service:
-    """Built by fog_coordinator.shell.app; run() is the whole life."""
+    """The event loop of a coordinator that leads: it hands events to the core, commits its rows, and then performs its other effects."""
 
     def __init__(
         self,

@@ -22,6 +22,7 @@ log = logging.getLogger(__name__)
 
 SYNC_S: Final = 5.0
 RETRY_S: Final = 1.0
+CATCH_UP_S: Final = 2.0
 LINGER_S: Final = 86_400.0
 """Time for which a standby keeps a file that has left the store: the store may have lost it."""
 
@@ -88,11 +89,11 @@ class SharedFiles(FileFolder):
 
     # -- calls that wait for the store, and raise OSError ---------------------------------------
 
-    def catch_up(self, patience_s: float = 2.0) -> None:
+    def catch_up(self) -> None:
         """Wait briefly for a new listing, from which a new leader knows the last files of the former one. Raises nothing."""
         self._listed.clear()
         self._wake.set()
-        self._listed.wait(0.0 if self.problem else patience_s)
+        self._listed.wait(0.0 if self.problem else CATCH_UP_S)
 
     def refresh(self) -> None:
         """List the store, after deleting from it what the core has deleted."""

@@ -15,7 +15,6 @@ from msgspec import Meta, Struct
 
 from fog_common.ids import Id
 from fog_common.telemetry.metrics import PLANES
-from fog_common.wire.byte_counters import Planes
 from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.types import MANY, AllSums, Amount, Finite, NamedSums, Whole, Word
 from fog_coordinator.state.effects import Row
@@ -51,8 +50,8 @@ class Totals(Struct):
         if len(values) > MAX_NAMES:
             values = dict(list(values.items())[:MAX_NAMES])
         if process != self.process:
-            self._end()
-            self.process = process
+            _grow(self.base, self.last)
+            self.process, self.last = process, {}
         grown: dict[str, float] = {}
         last = self.last
         for name, value in values.items():
@@ -60,10 +59,6 @@ class Totals(Struct):
             if before < value < inf or (value == before and name not in last):  # a counter that falls is wrong: the old value stays
                 last[name], grown[name] = value, value - before
         return grown
-
-    def _end(self) -> None:
-        _grow(self.base, self.last)
-        self.last = {}
 
     def sums(self) -> dict[str, float]:
         if not self.base:
@@ -136,7 +131,7 @@ class Tally:
 
     def row(self, job: str) -> Row:
         """The journal's row of the tally; sums that were shown never fall after a restart."""
-        return Row("counts", (job,), _encoder.encode(TallyRow(self.sums, self._workers)))
+        return Row("counts", (job,), msgspec.msgpack.encode(TallyRow(self.sums, self._workers)))
 
 
 class TallyRow(Struct):
@@ -147,12 +142,7 @@ class TallyRow(Struct):
     """node -> its workers, one after another."""
 
 
-_encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(TallyRow)
-
-
-def decode_tally(body: bytes) -> TallyRow:
-    return _decoder.decode(body)
+decode_tally = msgspec.msgpack.Decoder(TallyRow).decode
 
 
 def flat(worker: WorkerState) -> dict[str, float]:
@@ -162,7 +152,3 @@ def flat(worker: WorkerState) -> dict[str, float]:
         if received := getattr(worker.received, plane):
             counters[f"received_bytes/{plane}"] = float(received)
     return counters
-
-
-def by_plane(planes: Planes) -> dict[str, float]:
-    return {"up": float(planes.up), "down": float(planes.down), "d2d": float(planes.d2d), "cast": float(planes.cast)}

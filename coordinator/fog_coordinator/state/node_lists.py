@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from typing import Final
 
 from fog_common.wire.text import gist, listed
@@ -17,6 +17,14 @@ FEW: Final = 3
 
 def cut(text: str) -> str:
     return text if len(text) <= LONGEST else f"{text[:LONGEST]}…"
+
+
+def by_value(of: Mapping[str, Hashable]) -> list[list[str]]:
+    """Groups of nodes with the same value, the first node's group first."""
+    groups: dict[Hashable, list[str]] = {}
+    for name, value in of.items():
+        groups.setdefault(value, []).append(name)
+    return list(groups.values())
 
 
 def merged(problems: Iterable[tuple[str, str]]) -> list[str]:

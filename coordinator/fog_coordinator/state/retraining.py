@@ -20,6 +20,8 @@ KEPT_CYCLES: Final = 20
 
 
 class Loop(Struct):
+    """One model's retraining loop, with its last cycles."""
+
     file: LoopFile
     user: Word
     started_at: Finite

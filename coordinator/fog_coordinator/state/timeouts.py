@@ -29,7 +29,7 @@ class Rules(Struct, frozen=True):
     prepare_s: float = 300.0
     """Time for a node to start its worker and look at its data; a job with a quorum below 1 begins without a slower one."""
     return_s: float = 10.0
-    """Absence of its node or worker up to which a task with data counts as live, at least (see moves.live.given_up_at); then rounds go on
+    """Absence of its node or worker up to which a task with data counts as live, at least (see live_workers.given_up_at); then rounds go on
     without it."""
     finish_s: float = 15.0
     """Longest time for a task with data on a draining node to finish its round (an agent waits drain_s, 20 s, after SIGTERM)."""

@@ -11,7 +11,7 @@ from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.states import ENDED, FAILED, PAUSED, PLACED, PREPARING, RUNNING
 from fog_common.wire.control.messages import Heartbeat, TaskState, WorkerState
 from fog_coordinator.fleet.fleet_state import FleetState
-from fog_coordinator.jobs.budget_stop import spend
+from fog_coordinator.jobs.budgets import spend
 from fog_coordinator.jobs.watchdog import Watchdog
 from fog_coordinator.security.rate_limit import RateLimit
 from fog_coordinator.state.counters import flat
@@ -37,6 +37,8 @@ HISTORY_LAG: Final = 4
 
 
 class Intake:
+    """Applies a heartbeat to its node, and each worker's report in it to that worker's job."""
+
     def __init__(self, fleet_state: FleetState, watchdog: Watchdog) -> None:
         self._fleet_state, self._watchdog = fleet_state, watchdog
         self._ration = RateLimit(LINES, 1.0 / LINE_EVERY_S)
@@ -100,9 +102,8 @@ class Intake:
         for text in lines:
             self._fleet_state.log(now, job, text)
         rows = entry.history.add(now, finite, most=job.rounds)
-        for row in rows:
-            self._fleet_state.out.write(row)
         if rows:
+            self._fleet_state.out.write(*rows)
             job.adopted_round = 0
             self._fleet_state.write_soon(now, job)
             if job.tree is not UNSET:
@@ -183,11 +184,8 @@ class Intake:
             if seat.fetch and not seat.fetched:
                 seat.fetched = True  # the task runs, so that the source of its Save may leave
                 if not state.labels:
-                    fleet_state.log(
-                        now,
-                        job,
-                        f"{seat.task} restarts from scratch on {node.node}: neither {seat.fetch} nor its replica holder has a checkpoint of it",
-                    )
+                    reason = f"neither {seat.fetch} nor its replica holder has a checkpoint of it"
+                    fleet_state.log(now, job, f"{seat.task} restarts from scratch on {node.node}: {reason}")
                 fleet_state.index(now, job)
             if state.task == job.root:
                 self._of_root(now, entry, state)

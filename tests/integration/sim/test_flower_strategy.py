@@ -86,8 +86,9 @@ def test_the_strategy_outlives_the_coordinator(tmp_path, keeps_journal):
 
 
 def agreed(monkeypatch, **reports):
-    monkeypatch.setattr(lifecycle, "worker_of", lambda job, strategy: SimpleNamespace(examples=ExampleSet((), flower=strategy)))
-    return lifecycle._agreed(SimpleNamespace(participants=reports.keys), reports)
+    workers = {node: SimpleNamespace(examples=ExampleSet((), flower=strategy)) for node, strategy in sorted(reports.items())}
+    monkeypatch.setattr(lifecycle, "workers_of", lambda job, registry: workers)
+    return lifecycle._agreed(None, None)
 
 
 def test_nodes_must_agree_but_older_ones_report_nothing(monkeypatch):

@@ -38,17 +38,8 @@ class LogLine(Struct, frozen=True):
     text: Annotated[str, Meta(max_length=1_000_000)]
 
 
-_encoder = msgspec.msgpack.Encoder()
-_round_decoder = msgspec.msgpack.Decoder(ClosedRound)
-_line_decoder = msgspec.msgpack.Decoder(LogLine)
-
-
-def decode_round(body: bytes) -> ClosedRound:
-    return _round_decoder.decode(body)
-
-
-def decode_line(body: bytes) -> LogLine:
-    return _line_decoder.decode(body)
+decode_round = msgspec.msgpack.Decoder(ClosedRound).decode
+decode_line = msgspec.msgpack.Decoder(LogLine).decode
 
 
 def times_named(sets: Iterable[bytes], slots: Collection[int]) -> dict[int, int]:
@@ -111,7 +102,7 @@ class History:
                 continue
             item = ClosedRound(record, now)
             self._put(item)
-            rows.append(Row("rounds", (self._job, record.round), _encoder.encode(item)))
+            rows.append(Row("rounds", (self._job, record.round), msgspec.msgpack.encode(item)))
         return rows
 
     def _put(self, item: ClosedRound) -> None:
@@ -186,4 +177,4 @@ class Log:
         return self._row(self.lines[index])
 
     def _row(self, line: LogLine) -> Row:
-        return Row("log", (self._job, line.number % LOG_LINES), _encoder.encode(line))
+        return Row("log", (self._job, line.number % LOG_LINES), msgspec.msgpack.encode(line))

@@ -56,6 +56,7 @@ from fog_learning.core.costs.demands import SERVING_BYTES
 from fog_learning.core.method import Method
 from fog_learning.job.registered import registered_model
 from fog_learning.job.sections import JobFile
+from fog_learning.validation.job_reader import rounds_of
 
 Passage = Annotated[str, Meta(max_length=1_000_000)]
 """What the coordinator wrote itself for a person, out of the texts of many nodes."""
@@ -173,7 +174,7 @@ class Job(Struct, dict=True):
     warned: Annotated[set[Passage], Meta(max_length=MANY)] = set()
     """Budgets about which the job has warned, and notes of its workers that its log has."""
     spender: IdOrNone = ""
-    """Node with data that left because it alone used up a budget; it counts in none any more (accounts.budgets.lone_spender)."""
+    """Node with data that left because it alone used up a budget; it counts in none any more (jobs.budgets.lone_spender)."""
     stop: Passage = ""
     """Reason for which the root is asked for its present model: a budget is used up, or a person ends the job. '' while it is not asked."""
     cancel_by: Finite | None = None
@@ -391,6 +392,10 @@ class Job(Struct, dict=True):
         """Job time at `now`: seconds since the first training step could begin, without pauses."""
         return 0.0 if self.started_at is None else max(0.0, (now if self.paused_at is None else self.paused_at) - self.started_at - self.paused_s)
 
+    def wall_s(self, now: float) -> float:
+        """Job time at `now`, or at the job's end if it has ended."""
+        return self.age_s(self.ended_at if self.ended_at is not None else now)
+
     def stood_s(self, now: float) -> float:
         """Seconds until `now` for which the job's clock has stood still."""
         return self.paused_s + (0.0 if self.paused_at is None else max(0.0, now - self.paused_at))
@@ -405,12 +410,12 @@ class Job(Struct, dict=True):
         return {*self.tops, *(node for seat in self.seats for node in (seat.node, seat.successor) if node)}
 
     def row(self) -> Row:
-        return Row("jobs", (self.id,), _encoder.encode(self))
+        return Row("jobs", (self.id,), msgspec.msgpack.encode(self))
 
 
-_encoder = msgspec.msgpack.Encoder()
-_job_decoder = msgspec.msgpack.Decoder(Job)
+def new_job(file: JobFile, method: Method, spec: dict[str, Any], *, id: str, user: str, token: str, submitted_at: float) -> Job:
+    """A job that has no nodes and no place in the order of submission yet. spec: the job file as builtins."""
+    return Job(id, file.name, user, token, spec, method.name, method.root, method.lockstep, rounds_of(file), submitted_at, order=0)
 
 
-def decode_job(body: bytes) -> Job:
-    return _job_decoder.decode(body)
+decode_job = msgspec.msgpack.Decoder(Job).decode

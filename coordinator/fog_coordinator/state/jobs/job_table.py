@@ -84,30 +84,7 @@ class JobCounters(Struct, frozen=True):
 
 
 class Entry:
-    """One job."""
-
-    __slots__ = (
-        "_check",
-        "_read",
-        "abreast",
-        "doubted",
-        "history",
-        "indexed",
-        "job",
-        "keep_at",
-        "kept",
-        "log",
-        "newcomers",
-        "noise",
-        "quotes",
-        "regroup_at",
-        "reported",
-        "round_closed",
-        "shown",
-        "tally",
-        "unsettled",
-        "usage",
-    )
+    """A job with its history, log and counters, and what only this process of the coordinator knows of it."""
 
     def __init__(self, job: Job, check: Check, counts: bytes | None = None) -> None:
         """counts: the tally's row of the journal."""
@@ -200,7 +177,7 @@ class Entry:
 class JobTable:
     """Entries by job id, in the order of submission."""
 
-    def __init__(self, check: Check, tables: Tables | None = None) -> None:
+    def __init__(self, check: Check, tables: Tables) -> None:
         """tables: of the journal. Jobs that this version cannot run become FAILED, see `unreadable`."""
         self._check = check
         self._entries: dict[str, Entry] = {}
@@ -208,7 +185,7 @@ class JobTable:
         """Ended jobs that are not remembered; a worker that comes back with one of them ends."""
         self.unreadable: list[Job] = []
         """Jobs that failed because this version of the program cannot read their job file; the caller writes their rows."""
-        self._load(tables or {})
+        self._load(tables)
         self._order = max((entry.job.order for entry in self), default=0)
 
     def __contains__(self, name: object) -> bool:

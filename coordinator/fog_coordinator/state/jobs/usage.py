@@ -97,12 +97,7 @@ class UsageRow(Struct, omit_defaults=True):
     joules: Amount = 0.0
 
 
-_encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(UsageRow)
-
-
-def decode_usage(body: bytes) -> UsageRow:
-    return _decoder.decode(body)
+decode_usage = msgspec.msgpack.Decoder(UsageRow).decode
 
 
 class RoundUsage:
@@ -168,4 +163,4 @@ class RoundUsage:
         """Rows that changed since the last call, for one transaction."""
         changed, self._changed = sorted(self._changed), set()
         rest = UsageRow(cursors=self._cursors, joules=self.joules)
-        return [Row("usage", (self._job, page), _encoder.encode(UsageRow(self._pages[page]) if page else rest)) for page in changed]
+        return [Row("usage", (self._job, page), msgspec.msgpack.encode(UsageRow(self._pages[page]) if page else rest)) for page in changed]

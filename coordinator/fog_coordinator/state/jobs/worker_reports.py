@@ -77,7 +77,7 @@ def _may_hold(entry: Entry, node: str, task: str) -> bool:
 def possible(now: float, entry: Entry, node: str, worker: WorkerState, counters: Mapping[str, float]) -> bool:
     """Whether a worker's sums can have grown so far since they were taken last. One that jumps to where no later value counts is a lie.
 
-    counters: of the worker, see state.counts.flat.
+    counters: of the worker, see state.counters.flat.
     """
     last, at = entry.tally.last(node, str(worker.incarnation))
     most = MOST_PER_S * (now - (at or entry.job.submitted_at) + 1.0)

@@ -54,6 +54,8 @@ class NodeRow(Struct, frozen=True):
 
 
 class Node(Struct):
+    """All that the coordinator knows of one node. Only the fields of NodeRow survive a restart."""
+
     node: str
     profile: Profile
     """What the agent announced, as far as it counts: tier and site are those of the record, figures are plausible."""
@@ -195,24 +197,19 @@ class Node(Struct):
         """What is wrong with the node, its configuration or its broker, each as a sentence for a person."""
         if self.revoked:
             return []
-        doubled = self.doubled_at is not None and now - self.doubled_at < DOUBLED_S
-        twins = ["two machines have this id and take the connection from each other; give each its own (node: in agent.yaml)"] if doubled else []
-        record, tier = self.record, self.announced[0]
-        unknown = record is None and self.shut != mismatch(self.profile.version, self.profile.oldest_peer)
-        remedy = f"; if it is yours: fogctl node set {self.node} --tier {tier or self.profile.tier} --site {self.profile.site}" if unknown else ""
-        shut = [f"gets nothing to run: {self.shut}{remedy}"] if self.shut else []
-        other = (
-            [
-                (
-                    f"its agent announces tier {tier}, but its record has {record.tier}, which applies: correct the wrong one (agent.yaml, `fogctl "
-                    "node set`)"
-                )
-            ]
-            if record is not None and tier not in ("", record.tier)
-            else []
-        )
-        drops = [dropping(self.profile.payload_bytes)] if self.profile.payload_bytes else []
-        return [*shut, *other, *twins, *drops, *(f"its agent warns: {printable(text)}" for text in self.profile.warnings if text)]
+        found, profile, record, tier = [], self.profile, self.record, self.announced[0]
+        if self.shut:
+            unknown = record is None and self.shut != mismatch(profile.version, profile.oldest_peer)
+            remedy = f"; if it is yours: fogctl node set {self.node} --tier {tier or profile.tier} --site {profile.site}" if unknown else ""
+            found.append(f"gets nothing to run: {self.shut}{remedy}")
+        if record is not None and tier not in ("", record.tier):
+            remedy = "correct the wrong one (agent.yaml, `fogctl node set`)"
+            found.append(f"its agent announces tier {tier}, but its record has {record.tier}, which applies: {remedy}")
+        if self.doubled_at is not None and now - self.doubled_at < DOUBLED_S:
+            found.append("two machines have this id and take the connection from each other; give each its own (node: in agent.yaml)")
+        if profile.payload_bytes:
+            found.append(dropping(profile.payload_bytes))
+        return [*found, *(f"its agent warns: {printable(text)}" for text in profile.warnings if text)]
 
     def lacks(self, rights: Iterable[Right]) -> list[Right]:
         """Those of the rights that the node's record does not give it; a node without a record in an open fleet has all."""
@@ -243,12 +240,7 @@ class Node(Struct):
     def row(self) -> Row:
         self.kept_at, self.kept = self.spoke_at, dict(self.totals.sums())
         row = NodeRow(self.node, self.profile, self.drain, self.totals, self.spoke_at, self.removed, self.metered)
-        return Row("nodes", (self.node,), _encoder.encode(row))
+        return Row("nodes", (self.node,), msgspec.msgpack.encode(row))
 
 
-_encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(NodeRow)
-
-
-def decode_node(body: bytes) -> NodeRow:
-    return _decoder.decode(body)
+decode_node = msgspec.msgpack.Decoder(NodeRow).decode

@@ -101,11 +101,9 @@ class Registry:
             if presence.nonce != node.nonce:
                 self._new_connection(now, node, presence.nonce)
                 return node
-            if node.state != ONLINE:
-                self._online(now, node)
-                return node
+            was_online = node.online
             self._online(now, node)
-            return None
+            return None if was_online else node
         if (node.nonce and presence.nonce != node.nonce) or node.state == OFFLINE:
             return None
         self._offline(now, node, STOPPED if presence.stopped else "its connection ended", now)
@@ -174,9 +172,9 @@ class Registry:
 
     def heartbeat(self, now: float, beat: Heartbeat) -> Node | None:
         """The node with the facts of the heartbeat; None if it must announce itself first, or a newer heartbeat came before."""
-        node = self._nodes.get(beat.node)
-        if node is None or not node.nonce or node.nonce != beat.nonce:
+        if not self.known(beat):
             return None
+        node = self._nodes[beat.node]
         if beat.uptime_s < node.uptime_s and not node.held:
             return None
         if node.slow != (beat.slow is True):

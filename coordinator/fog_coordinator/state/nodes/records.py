@@ -15,20 +15,13 @@ from fog_common.wire.serving.devices import DeviceTable
 from fog_coordinator.state.effects import Row
 from fog_coordinator.state.nodes.node import REVOKED
 
-_encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(NodeRecord)
-
-
-def decode_record(body: bytes) -> NodeRecord:
-    return _decoder.decode(body)
-
-
-def decode_labels(body: bytes) -> dict[str, str]:
-    labels: dict[str, str] = msgspec.msgpack.decode(body, type=NodeLabels)
-    return labels
+decode_record = msgspec.msgpack.Decoder(NodeRecord).decode
+decode_labels = msgspec.msgpack.Decoder(NodeLabels).decode
 
 
 class Records:
+    """The tier, site, rights and labels that operators have given to nodes and devices."""
+
     def __init__(
         self,
         given: Mapping[str, NodeRecord] | None = None,
@@ -84,7 +77,7 @@ class Records:
     def put(self, node: str, record: NodeRecord) -> Row:
         self._records[node], self._devices = record, None
         self._journalled.add(node)
-        return Row("records", (node,), _encoder.encode(record))
+        return Row("records", (node,), msgspec.msgpack.encode(record))
 
     def labels(self, node: str) -> dict[str, str]:
         """They are no part of the record, so a label neither admits a node nor changes its rights."""
@@ -92,7 +85,7 @@ class Records:
 
     def put_labels(self, node: str, labels: dict[str, str]) -> Row:
         self._labels[node] = labels
-        return Row("labels", (node,), _encoder.encode(labels) if labels else None)
+        return Row("labels", (node,), msgspec.msgpack.encode(labels) if labels else None)
 
     def remove(self, node: str) -> list[Row]:
         """The record of a node in the configuration stays: without the journal's row, rights that were taken away would come back."""

@@ -46,6 +46,8 @@ class NodeMemory(Struct, frozen=True):
 
 
 class Serving(Struct):
+    """The state of a serving job: its model, the versions that its nodes hold, its rollout and its cuts."""
+
     model: Id
     active: ServedVersion
     rollout: Rollout | None = None

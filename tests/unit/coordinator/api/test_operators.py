@@ -11,6 +11,7 @@ from fog_common.wire.control.messages import Reply, Request
 from fog_coordinator.routing import requests
 from fog_coordinator.security import audit
 from fog_coordinator.security.audit import Audit
+from fog_coordinator.state.effects import EffectQueue
 from support.stand_ins import SPEC, StandIn, World
 
 ROLES = {"ada": "admin", "ben": "submit", "eve": "read", "operator": "read"}
@@ -105,31 +106,36 @@ def test_the_log_names_the_job_that_was_made(world: World):
 
 
 def test_a_request_with_the_id_of_another_is_logged_all_the_same():
-    kept = Audit()
+    kept = Audit((), EffectQueue())
     asked = [("node.drain", "pi-1"), ("node.drain", "pi-1 undo=True"), ("node.drain", "pi-1"), ("job.cancel", "digits")]
-    assert None not in [kept.changed(0.0, "ada", "r1", verb, what) for verb, what in asked]
+    for verb, what in asked:
+        kept.changed(0.0, "ada", "r1", verb, what)
     assert [(entry.verb, entry.what) for entry in kept.last(10)] == asked
 
 
 def test_nobody_pushes_the_log_out_by_asking_often(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(audit, "LONGEST", 10)
-    kept = Audit()
+    kept = Audit((), out := EffectQueue())
     kept.changed(0.0, "ada", "r1", "node.drain", "pi-1")
-    rows = [kept.refused(number / 100, "mallory", "job.cancel", f"job-{number}\x1b[2J", "no") for number in range(1000)]
-    assert sum(row is not None for row in rows) <= 11
+    writes = 0
+    for number in range(1000):
+        kept.refused(number / 100, "mallory", "job.cancel", f"job-{number}\x1b[2J", "no")
+        writes += len(out.take())
+    assert writes <= 11
     drained, refused = kept.last(100)
     assert (drained.user, refused.times, refused.what) == ("ada", 1000, "job-0\N{REPLACEMENT CHARACTER}[2J")
 
 
 def test_the_log_is_bounded_in_memory_and_in_the_journal(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(audit, "LONGEST", 10)
-    kept, table = Audit(), {}
+    kept, table = Audit((), out := EffectQueue()), {}
     for number in range(35):
-        row = kept.changed(number, "ada", f"r{number}", "node.drain", f"pi-{number}")
-        assert row is not None and row.body is not None
+        kept.changed(number, "ada", f"r{number}", "node.drain", f"pi-{number}")
+        (row,) = out.take()[0].rows
+        assert row.body is not None
         table[row.key] = row.body
     assert [entry.what for entry in kept.last(100)] == [f"pi-{number}" for number in range(25, 35)]
-    assert Audit(table.values()).last(100) == kept.last(100)
+    assert Audit(table.values(), out).last(100) == kept.last(100)
 
 
 def test_made_up_verbs_are_one_entry(world: World):

@@ -9,7 +9,7 @@ import pytest
 from fog_common.runtime.machine import Waiting
 from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.control.messages import Announce, Heartbeat, TaskState, WorkerState
-from fog_coordinator.moves.waits import waits_of
+from fog_coordinator.api.waits import waits
 from fog_coordinator.preflight.readiness import lacking, preflight
 from fog_coordinator.state.timeouts import Rules
 from fogctl.show.watch import details
@@ -161,9 +161,11 @@ def test_what_a_worker_lacks_is_decided_once(worker: WorkerState | None, held: b
     pending, problems = preflight(job, registry)
     assert [item.lack for item in pending] == ([] if lack in (None, "refused") else [lack])
     assert problems == (["pi-1: torch is missing"] if lack == "refused" else [])
-    kinds = {None: "next view", "refused": "worker", "worker": "worker"}
-    (found,) = waits_of(world.now, job, registry, world.rules, {})
-    assert (found.task, found.kind) == ("trainer-0", kinds.get(lack, "start"))
+    (found,) = (said.what for said in waits(world.core, world.now, job) if said.what.startswith("trainer-0 "))
+    if lack in ("refused", "worker"):
+        assert worker is not None and found.startswith(f"trainer-0 waits for pi-1: worker {worker.phase}")
+    else:
+        assert found == ("trainer-0 is about to join on pi-1" if lack is None else "trainer-0 waits for pi-1: its worker is not started yet")
 
 
 @pytest.mark.parametrize("gone_s", [5.0, 30.0])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fog_coordinator.placement.simple import buddies
+from fog_coordinator.moves.replica_holders import buddies
 from support.running_jobs import running, trained
 from support.stand_ins import StandIn, World
 

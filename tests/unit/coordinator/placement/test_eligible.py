@@ -59,7 +59,6 @@ def test_every_reason_is_named_with_its_numbers():
     found = refusals(tight, TaskNeeds("server", "free", 900_000_000, Placing(tier=["cloud"])), JOB, {"n": "other"})
     assert [reason.kind for reason in found] == ["busy", "constraint", "memory"]
     assert [reason.text for reason in found] == ["busy with other", "not of tier cloud (placement)", "900 MB needed, 300 MB free"]
-    assert (found[2].need, found[2].free, found[0].job) == (900_000_000, 300_000_000, "other")
 
 
 def test_a_worker_that_refuses_is_a_refusal_in_its_own_words():
@@ -77,7 +76,7 @@ def test_a_node_of_the_job_needs_room_for_the_task_beside_those_on_their_way_the
     def short_of(free: int, task: TaskNeeds, runs: bool) -> int:
         found = node(memory_bytes=1 << 30, memory_free_bytes=free)
         found.workers = {"j": WorkerState("j", 1, "ready")} if runs else {}
-        return sum(reason.need for reason in refusals(found, task, job, {}) if reason.kind == "memory")
+        return sum(int(reason.text.partition(" MB needed")[0]) * 1_000_000 for reason in refusals(found, task, job, {}) if reason.kind == "memory")
 
     third = TaskNeeds("third", "free", 350_000_000, task="third")
     assert (short_of(149_000_000, third, True), short_of(150_000_000, third, True)) == (150_000_000, 0)

@@ -19,8 +19,8 @@ pytestmark = pytest.mark.thorough
 class Instance:
     """A small random chain: speeds of places, FLOPs and memory of blocks, bytes of cuts, links between places."""
 
-    def __init__(self, blocks, stages, required, speed, room, link):
-        self.blocks, self.stages, self.required = blocks, stages, required
+    def __init__(self, blocks, stages, speed, room, link):
+        self.blocks, self.stages = blocks, stages
         self.speed, self.room, self.link = speed, room, link
 
     def price(self, segment: Segment[str], before: Segment[str] | None) -> float | None:
@@ -37,7 +37,7 @@ class Instance:
         ways = []
         n = len(self.blocks)
         for stages_of in product(range(len(self.stages)), repeat=n):
-            if list(stages_of) != sorted(stages_of) or not set(self.required) <= set(stages_of):
+            if list(stages_of) != sorted(stages_of):
                 continue
             used = sorted(set(stages_of))
             for places in product(*(self.stages[stage] for stage in used)):
@@ -64,11 +64,9 @@ def instances(draw) -> Instance:
         stages.append(here)
         names += here
     blocks = draw(st.lists(st.tuples(whole, whole, whole), min_size=1, max_size=5))
-    required = draw(st.sets(st.integers(0, len(stages) - 1), max_size=len(stages)))
     return Instance(
         blocks,
         stages,
-        tuple(sorted(required)),
         {name: draw(whole) for name in names},
         {name: draw(st.integers(4, 40)) for name in names},
         {pair: draw(st.integers(0, 9)) for pair in product(names, names)},
@@ -79,7 +77,7 @@ def instances(draw) -> Instance:
 @given(instances(), st.integers(1, 4))
 def test_dynamic_programming_equals_brute_force(instance: Instance, keep: int):
     """The cheapest plan and the runners-up, for prices that depend on the place before and do not add up over blocks."""
-    found = best_chains(len(instance.blocks), instance.stages, instance.price, required=instance.required, keep=keep)
+    found = best_chains(len(instance.blocks), instance.stages, instance.price, keep=keep)
     everything = instance.everything()
     assert [round(way.price, 9) for way in found] == [round(way.price, 9) for way in everything[:keep]]
     assert len({way.segments for way in found}) == len(found)
@@ -89,7 +87,6 @@ def test_dynamic_programming_equals_brute_force(instance: Instance, keep: int):
 
 def test_an_impossible_chain_has_no_plan():
     assert best_chains(2, [["a"]], lambda segment, before: None) == []
-    assert best_chains(1, [["a"], ["b"]], lambda segment, before: 1.0, required=(0, 1)) == []
 
 
 @settings(max_examples=draws(200))
