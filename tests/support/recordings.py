@@ -32,7 +32,8 @@ from fog_coordinator.state.jobs.job import Job, decode_job
 from fog_coordinator.state.nodes.node import decode_node
 from fog_learning.core.arrays import Arrays, widened
 from fog_learning.job.weights import pinned_base
-from fog_learning.protocols.star.server import Server, Tally
+from fog_learning.protocols.star.server import Server
+from fog_learning.protocols.star.tally import Tally
 from fog_learning.protocols.star.trainer import Trainer
 from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import model_costs, torch_backend

@@ -1,7 +1,7 @@
-"""How models and updates travel between a server and its clients: plain, or compressed (ADR 62). Pure.
+"""How models and updates travel between a server and its clients: plain, or compressed (ADR 82). Pure.
 
-A protocol decides who is called and which updates count, and defines the messages. It leaves the rest to a channel at each end. A machine stores its
-compressed channel, or None; the plain channels have no state. A client is a number that the protocol chooses, usually its slot.
+These classes are the part of a channel that all protocols share. Each protocol adds its own messages to them, as in `protocols/star/server_channel.py`.
+The plain forms have no state. A client is a number that the protocol chooses, usually its slot.
 """
 
 from __future__ import annotations
@@ -339,10 +339,6 @@ class PlainClientChannel:
 
     __slots__ = ()
 
-    def repeat(self, number: int, model: Model) -> SentUpdate | None:
-        """Return the update that was made for this round and model already. A second one would take its values from the residual twice."""
-        return None
-
     def fetch(self, model: Model, tag: Tag, layers: str = "") -> Ref | Run | None:
         """Return the weights of a call, or the next op towards them, after which `fetch` is called again. None: the server must be asked."""
         return None if isinstance(model, Delivery) else model
@@ -410,6 +406,7 @@ class CompressedClientChannel(Struct):
             self.residual.hear(receipt, self.slot)
 
     def repeat(self, number: int, model: Model) -> SentUpdate | None:
+        """Return the update that was made for this round and model already. A second one would take its values from the residual twice."""
         return self.residual.find(number, _digest(model))
 
     def fetch(self, model: Model, tag: Tag, layers: str = "") -> Ref | Run | None:
@@ -463,9 +460,7 @@ class CompressedClientChannel(Struct):
 
 
 ServerChannel: TypeAlias = PlainServerChannel | CompressedServerChannel
-ClientChannel: TypeAlias = PlainClientChannel | CompressedClientChannel
 PLAIN_SERVER: Final = PlainServerChannel()
-PLAIN_CLIENT: Final = PlainClientChannel()
 
 
 def _digest(model: Model) -> int:

@@ -3,6 +3,7 @@
 An update is C(w_i − w̃ + e), and the residual e becomes what the codec has left out. An update that does not count returns to e. The sender
 keeps its last updates, because a root that has fallen back may tell otherwise of them: the next `encode` adds or takes out the difference.
 So at all times: all that was computed = `rest` + the updates that are not `inside`. The machine must save before it sends.
+After MISSED returned updates in a row, a trainer offers its residual without training further.
 """
 
 from __future__ import annotations

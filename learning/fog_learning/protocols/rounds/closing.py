@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from statistics import median
 from typing import Final, Literal
 
 from msgspec import Struct, field
@@ -100,15 +101,6 @@ def needed(quorum: float, live: int) -> int:
     """Number of `live` tasks that must have answered before the adaptive deadline counts: at least 1, and rounded down, so that a quorum
     below 1 always lets a task be missing."""
     return max(1, math.floor(quorum * live + 1e-9))
-
-
-def median(values: Sequence[float]) -> float:
-    """The middle value, or the mean of the middle two. ValueError without values."""
-    if not values:
-        raise ValueError("no values, no median")
-    ordered = sorted(values)
-    half = len(ordered) // 2
-    return ordered[half] if len(ordered) % 2 else (ordered[half - 1] + ordered[half]) / 2
 
 
 def deadline(stragglers: Stragglers, recent: Sequence[float]) -> float | None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
+from statistics import median
 from typing import Annotated, Final
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
@@ -19,7 +20,6 @@ from fog_learning.core.evaluation_sums import credible
 from fog_learning.core.round_settings import START_LOSS
 from fog_learning.job.participation import Participation, SlotStanding, lot
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.rounds.closing import median
 from fog_learning.protocols.rounds.local_steps import TRAINING_S
 from fog_learning.protocols.rounds.train_metrics import train_metrics
 

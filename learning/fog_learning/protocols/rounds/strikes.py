@@ -37,9 +37,11 @@ class Strikes(Struct):
 
     def overstated(self, task: str, examples: int) -> str:
         """Reason for which an update cannot have so many examples; '' if it can. A node that told no number may have as many as any other."""
-        most = self.rows.get(task) or max(self.rows.values(), default=MOST_EXAMPLES)
-        if self.may_have != "own":
-            most = sum(self.rows.values()) or MOST_EXAMPLES if self.may_have == "all" else MOST_EXAMPLES
+        most = MOST_EXAMPLES
+        if self.may_have == "own":
+            most = self.rows.get(task) or max(self.rows.values(), default=MOST_EXAMPLES)
+        elif self.may_have == "all":
+            most = sum(self.rows.values()) or MOST_EXAMPLES
         if not examples:
             return "it has no examples"
         return f"it claims {examples} examples, the node has {most}" if not 0 < examples <= most else ""

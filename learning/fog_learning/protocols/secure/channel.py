@@ -17,7 +17,6 @@ from fog_common.runtime.machine import Command, Delivered, Event, Failed, Handle
 from fog_learning.job.privacy import SMALLEST_GROUP
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.rounds.closing import Closing
-from fog_learning.protocols.rounds.train_metrics import LOSS
 from fog_learning.protocols.secure.messages import (
     Answer,
     Attempt,
@@ -400,8 +399,3 @@ class SecureClientChannel(Struct):
             case Failed(("answered", str(head), int(number), int(view), int(incarnation), int(count)), why):
                 return [Send(head, Declined((number, view, incarnation, count), "failed", why))]
         return None
-
-
-def without_loss(commands: list[Command]) -> list[Command]:
-    """Drop the gauge of a member's own loss, which its heartbeats would carry."""
-    return [command for command in commands if not (isinstance(command, Measure) and command.name == LOSS)]

@@ -6,7 +6,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Machine
 from fog_learning.core.method import Method
 from fog_learning.core.op import Op, coding
 from fog_learning.protocols.secure.messages import MESSAGES
@@ -27,7 +26,6 @@ OPS: Final = (
 )
 
 
-def secure_variant(method: Method, **machines: type[Machine]) -> Method:
-    """Return the descriptor for jobs with `privacy.secure_aggregation`, whose roles have these machines."""
-    roles = tuple(replace(role, machine=machines.get(role.name, role.machine)) for role in method.roles)
-    return replace(method, roles=roles, messages=(*method.messages, *MESSAGES), ops=(*method.ops, *OPS), traffic=None, summed="", secure=True)
+def secure_variant(method: Method) -> Method:
+    """Return the descriptor for jobs with `privacy.secure_aggregation`."""
+    return replace(method, messages=(*method.messages, *MESSAGES), ops=(*method.ops, *OPS), traffic=None, summed="", secure=True)

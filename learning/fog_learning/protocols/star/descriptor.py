@@ -1,4 +1,4 @@
-"""Federated averaging (McMahan et al. 2017). Both sides of the protocol.
+"""The protocol of the star, federated averaging (McMahan et al. 2017), and the parts of the descriptor of every method that uses it.
 
 local_steps = 1 is FedSGD; prox_mu > 0 is FedProx (Li et al. 2020); server_optimizer momentum, adam or yogi is FedOpt (Reddi et
 al. 2021: the mean's difference to the old weights is the server's gradient); `layers` averages only the named blocks and

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-from msgspec import UNSET, Struct, UnsetType, field
+from msgspec import UNSET, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.compat.backports import Self
@@ -34,7 +34,7 @@ from fog_common.runtime.machine import (
     Woke,
 )
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.evaluation_sums import rated_numbers, weighted_mean
+from fog_learning.core.evaluation_sums import rated_numbers
 from fog_learning.core.round_log import Ledger
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.aggregation import Aggregation
@@ -46,59 +46,17 @@ from fog_learning.protocols.rounds.contributions import Valuation
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
 from fog_learning.protocols.rounds.hooks import RoundHooks
 from fog_learning.protocols.rounds.local_steps import StepChooser, pace_numbers
-from fog_learning.protocols.rounds.slow_members import Instance
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.rounds.train_metrics import mean_metrics, measure_loss
 from fog_learning.protocols.secure.channel import TOO_FEW, Abandoned, Broken, Opened
-from fog_learning.protocols.star.messages import AnyUpdate, Branch, NoUpdate, Part, RoundCall, Stamps, Update, branch_of, stamp_of
+from fog_learning.protocols.star.messages import AnyUpdate, Branch, NoUpdate, RoundCall, Update, branch_of, stamp_of
 from fog_learning.protocols.star.server_channel import CHANNEL_OPS, Recall, ServerEvent, ServerWithChannel
+from fog_learning.protocols.star.tally import Counted, Tally
 from fog_learning.protocols.star.trainers import Trainers
-from fog_learning.strategies.commands import ServerStrategy, UpdateBatches, few
-
-
-class Counted(Struct):
-    """One update of the open round, without its weights."""
-
-    slots: Slots
-    examples: int
-    numbers: Numbers
-    rating: Numbers = {}
-    why: str = ""
-    """Reason for which the update was refused; '' if it counts."""
-    weights: Ref | None = None
-    """Until the round closes, if its updates are not added up as they come."""
-
-    @property
-    def slot(self) -> int:
-        return self.slots.members[0]
-
+from fog_learning.strategies.commands import ServerStrategy, few
 
 AHEAD: Final = 8
 """Rounds beyond the open one whose updates are kept."""
-
-
-class Tally(Struct, omit_defaults=True):
-    """What the open round has collected. Only a channel that collects held-back updates makes a checkpoint within a round."""
-
-    answers: list[Counted] = field(default_factory=list)
-    sum: Handle | None = None
-    batches: UpdateBatches = field(default_factory=UpdateBatches)
-    troubled: dict[int, str] = field(default_factory=dict)
-    """slot -> reason for which it has no update in this round."""
-    refused: list[int] = field(default_factory=list)
-    """Slots whose update was refused."""
-    mixed: list[Part] = field(default_factory=list)
-    """Late updates in the sum."""
-    stale: int = 0
-    """Rounds by which the oldest of them is late."""
-    stamps: Stamps = field(default_factory=dict)
-    """Of the updates that were taken."""
-    interrupted: dict[str, Instance] = field(default_factory=dict)
-    """Trainers that left with the round's call. The runtime completes that call if the same instance returns."""
-
-    @property
-    def first_trouble(self) -> str:
-        return next((f"slot {slot}: {self.troubled[slot]}" for slot in sorted(self.troubled)), "")
 
 
 class Server(ServerWithChannel):
@@ -243,7 +201,7 @@ class Server(ServerWithChannel):
             case Failed(("added", number, index, slot), why):
                 self.tally.batches.ended(int(index))
                 return self._not_added(int(number), int(index), int(slot), why, now)
-            case Failed(("mean" | "weights", number)) if number == self.round and not self.tally.mixed and not self._good():
+            case Failed(("mean" | "weights", number)) if number == self.round and not self.tally.mixed and not self.tally.good():
                 return self._reopen(now)
             case Failed(("weights", _), why) if self.custom_strategy:
                 return self.ledger.fail(f"round {self.round}: {why}")
@@ -581,7 +539,7 @@ class Server(ServerWithChannel):
         assert self.weights is not None
         if self._is_empty():
             return self._averaged({"weights": self.weights, **self.moments}, now)
-        updates = [(each.weights, {each.slot: each.examples}) for each in self._good() if each.weights is not None]
+        updates = [(each.weights, {each.slot: each.examples}) for each in self.tally.good() if each.weights is not None]
         return [*self.hooks.before_merge(self.round, self.weights, updates), *self._merging()]
 
     def _reopen(self, now: float) -> list[Command]:
@@ -593,7 +551,7 @@ class Server(ServerWithChannel):
 
     def _is_empty(self) -> bool:
         """Whether the round closes with the weights that it began with."""
-        return not self._good() and not self.tally.mixed and self.trainers.in_vain(stuck=False)
+        return not self.tally.good() and not self.tally.mixed and self.trainers.in_vain(stuck=False)
 
     def _merging(self) -> list[Command]:
         """The ops that make the next weights; the last has the tag ("weights", round)."""
@@ -609,57 +567,32 @@ class Server(ServerWithChannel):
 
     def _mean(self) -> Run:
         assert self.weights is not None
-        models = [(answer.weights, answer.examples) for answer in self._good() if answer.weights is not None]
+        models = [(answer.weights, answer.examples) for answer in self.tally.good() if answer.weights is not None]
         return self.channel.merge(self.rules, models, self.weights, self.tally.sum, ("weights", self.round), self.round)
 
     def _mean_and_step(self, strategy: ServerStrategy, examples: float | None = None) -> list[Run]:
         assert self.weights is not None
-        good = self._good()
-        slots = [*(answer.slot for answer in good), *(slot for _, (slot,), _ in self.tally.mixed)]
-        return strategy.after(self._mean(), self.weights, self.round, slots, examples or sum(answer.examples for answer in good))
-
-    def _good(self) -> list[Counted]:
-        """The answers that count, by slot: no result depends on the order in which they came."""
-        return sorted((answer for answer in self.tally.answers if not answer.why), key=lambda answer: answer.slots.members)
+        examples = examples or sum(answer.examples for answer in self.tally.good())
+        return strategy.after(self._mean(), self.weights, self.round, self.tally.slots(), examples)
 
     def _averaged(self, refs: dict[str, Ref], now: float) -> list[Command]:
         self.weights = refs["weights"]
         self.moments = {name: ref for name, ref in refs.items() if name != "weights"} if self.strategy else {}
         missed = [slot for slot in self.trainers.called.values() if not self._answered(slot)]
-        measures = self.channel.adapt(self.round, self._loss(), self.trainers.live.values(), missed)
+        measures = self.channel.adapt(self.round, self.tally.loss(), self.trainers.live.values(), missed)
         return [*(self.channel.publish(self.weights, self.round) or self._closed(now)), *measures]
-
-    def _loss(self) -> float:
-        return weighted_mean([(answer.examples, answer.numbers.get("loss")) for answer in self._good()])
 
     def _closed(self, now: float) -> list[Command]:
         """The new weights are ready: close the round, save, open the next or finish."""
         if self.stragglers.late != "accept":
             self.late = []
-        self.tally.sum, good = None, self._good()
-        self.trainers.note(answer.slot for answer in good)
-        self._record_attendance({answer.slot for answer in good}, now)
-        for answer in good:
-            answer.weights = None
-        parts = [*self.tally.mixed, *((self.round, answer.slots.members, self.branch) for answer in good)]
-        self.branch = branch_of(self.branch, parts)
-        self.channel.close(self.round, ((slot, made, self.tally.stamps.get((slot, made))) for made, (slot,), _ in parts))
-        slots = Slots.of(*(slot for answer in good for slot in answer.slots), *(slot for _, late, _ in self.tally.mixed for slot in late))
-        trained = mean_metrics((answer.examples, answer.numbers) for answer in good) if self.learner else {"loss": self._loss()}
-        timed = pace_numbers((answer.examples, answer.numbers) for answer in good)
-        numbers = trained | self.channel.numbers | self.hooks.close(trained | timed, now - self.closing.opened_at, now, len(good))
-        if self.hooks.steps is not UNSET:  # a round that is closed again may choose other steps
-            self.branch = branch_of(f"{self.branch}/{self.hooks.steps}", ())
-        if not good and self.trainers.in_vain(stuck=False):
-            numbers.pop("loss", None)
-        record = RoundRecord(
-            self.round, now, len(good), sum(answer.examples for answer in good), numbers, slots.bits(), self.trainers.unchosen(slots)
-        )
+        self.tally.sum = None
+        record = self._count_round(now)
         number, last, ledger = self.round, self.ledger.last, self.ledger
         # federated: the trainers of this round evaluated the weights of the one before
         before = [] if self.remote else [command for command in ledger.rate(number - 1, self._federated()) if isinstance(command, Close)]
         closed = [*before, *ledger.close(self._recorded(record), rate=ledger.rates(number), weights=self.model)]
-        measured = [*measure_loss(numbers), Measure("staleness_rounds", float(self.tally.stale))]
+        measured = [*measure_loss(record.numbers), Measure("staleness_rounds", float(self.tally.stale))]
         saved: list[Command] = [*closed, Save(number), *measured]
         if not ledger.waits_for(number):
             return [*saved, *(ledger.finish(self.model) if last else self._open(now))]
@@ -669,6 +602,26 @@ class Server(ServerWithChannel):
             self.phase = "rating"
         commands = saved if last else [*saved, *self._open(now)]  # the evaluation overlaps the next round
         return [self._evaluation(number), *commands] if self._evaluates_before_saving else [*commands, self._evaluation(number)]
+
+    def _count_round(self, now: float) -> RoundRecord:
+        """Tell the sampler, the channel and the hooks which updates have counted, and return the round's record."""
+        good = self.tally.good()
+        self.trainers.note(answer.slot for answer in good)
+        self._record_attendance({answer.slot for answer in good}, now)
+        for answer in good:
+            answer.weights = None
+        parts = [*self.tally.mixed, *((self.round, answer.slots.members, self.branch) for answer in good)]
+        self.branch = branch_of(self.branch, parts)
+        self.channel.close(self.round, ((slot, made, self.tally.stamps.get((slot, made))) for made, (slot,), _ in parts))
+        reports = [(answer.examples, answer.numbers) for answer in good]
+        trained = mean_metrics(reports) if self.learner else {"loss": self.tally.loss()}
+        numbers = trained | self.channel.numbers | self.hooks.close(trained | pace_numbers(reports), now - self.closing.opened_at, now, len(good))
+        if self.hooks.steps is not UNSET:  # a round that is closed again may choose other steps
+            self.branch = branch_of(f"{self.branch}/{self.hooks.steps}", ())
+        if not good and self.trainers.in_vain(stuck=False):
+            numbers.pop("loss", None)
+        slots, examples = Slots.of(*self.tally.slots()), sum(answer.examples for answer in good)
+        return RoundRecord(self.round, now, len(good), examples, numbers, slots.bits(), self.trainers.unchosen(slots))
 
     def _record_attendance(self, counted: set[int], now: float) -> None:
         """counted: the slots whose updates of the closing round are in its model."""
@@ -690,7 +643,7 @@ class Server(ServerWithChannel):
 
     def _federated(self) -> Numbers:
         """The evaluation of all held-out rows, from those of the trainers' own."""
-        ratings = {answer.slot: answer.rating for answer in self._good()}
+        ratings = {answer.slot: answer.rating for answer in self.tally.good()}
         if self.adaptation is not UNSET and self.round > self.ledger.rounds:
             return adapted_numbers(self.adaptation, ratings)
         return self.channel.evaluation(ratings, self.ledger.metrics)

@@ -51,7 +51,7 @@ class ConsensusServer(Server, kw_only=True):
         refs: dict[str, Ref] = {"before": self.weights, **({} if self.tally.sum is None else {"sum": self.tally.sum})}
         numbers: OpNumbers = {**self._form, "temperature": self.temperature}
         if not self.rules.streams:
-            kept = [answer.weights for answer in self._good() if answer.weights is not None]
+            kept = [answer.weights for answer in self.tally.good() if answer.weights is not None]
             refs |= {f"add{i}": outputs for i, outputs in enumerate(kept)}
             numbers |= {"rule": self.rules.rule, "byzantine": self.rules.byzantine or 0, "updates": len(kept)}
         return [Run("next_consensus", refs, ("weights", self.round), numbers)]

@@ -127,7 +127,7 @@ class MultiTaskServer(Server, kw_only=True):
         assert self.weights is not None
         refs, numbers = {"like": self.weights, **self._state()}, {**self._numbers(), "relate": int(self._relates)}
         slots = []
-        for answer in self._good():
+        for answer in self.tally.good():
             assert answer.weights is not None
             slots.append(answer.slot)
             refs[f"add{answer.slot}"], numbers[f"n{answer.slot}"] = answer.weights, answer.examples
@@ -142,7 +142,7 @@ class MultiTaskServer(Server, kw_only=True):
     def _recorded(self, record: RoundRecord) -> RoundRecord:
         update, pairs, self.pairs = self.round // self.settings.relate_every, self.pairs, b""
         tells = self.ledger.last or (self._relates and update % (1 << max(0, update.bit_length() - MAP_BITS)) == 0)
-        gap = weighted_mean((answer.examples, answer.numbers.get("gap")) for answer in self._good())
+        gap = weighted_mean((answer.examples, answer.numbers.get("gap")) for answer in self.tally.good())
         return replace(record, numbers={**record.numbers, "gap": gap}, pairs=pairs if tells else b"")
 
     @property

@@ -17,7 +17,8 @@ from fog_learning.protocols.offload.movement.messages import Portions
 from fog_learning.protocols.offload.movement.row_queue import RowQueue
 from fog_learning.protocols.rounds.slow_members import Resting
 from fog_learning.protocols.star.messages import AnyCall, CodedUpdate, RoundCall, Update
-from fog_learning.protocols.star.server import Counted, Server
+from fog_learning.protocols.star.server import Server
+from fog_learning.protocols.star.tally import Counted
 from fog_learning.protocols.star.trainer import Trainer
 from fog_learning.protocols.star.trainer_channel import Called
 
@@ -57,11 +58,11 @@ class OffloadingServer(Server, kw_only=True):
         self.given_up.hear(update.slots.members[0], update.round, update.used)
 
     def _is_empty(self) -> bool:
-        return not any(answer.examples for answer in self._good())
+        return not any(answer.examples for answer in self.tally.good())
 
     def _recorded(self, record: RoundRecord) -> RoundRecord:
         self.given_up.close(record.round, self.trainers.owners)
-        return replace(record, numbers={**record.numbers, **summed(self._good())})
+        return replace(record, numbers={**record.numbers, **summed(self.tally.good())})
 
 
 class OffloadingTrainer(Trainer, kw_only=True):

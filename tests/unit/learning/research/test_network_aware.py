@@ -5,7 +5,7 @@ from __future__ import annotations
 from fog_common.runtime.machine import Numbers
 from fog_common.wire.control.slots import Slots
 from fog_learning.protocols.offload.movement.costs import MOST
-from fog_learning.protocols.star.server import Counted
+from fog_learning.protocols.star.tally import Counted
 from fog_learning.research.network_aware.machines import summed
 
 

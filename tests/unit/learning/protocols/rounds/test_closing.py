@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fog_learning.job.sections import Stragglers
-from fog_learning.protocols.rounds.closing import RECENT, Closing, deadline, ends_at, median, needed, stale_weight
+from fog_learning.protocols.rounds.closing import RECENT, Closing, deadline, ends_at, needed, stale_weight
 
 
 @pytest.mark.parametrize(
@@ -14,13 +14,6 @@ from fog_learning.protocols.rounds.closing import RECENT, Closing, deadline, end
 )
 def test_needed_is_rounded_down_and_never_none(quorum: float, live: int, need: int) -> None:
     assert needed(quorum, live) == need
-
-
-def test_the_median_of_an_even_number_is_between_the_middle_two() -> None:
-    assert median([4.0, 1.0, 3.0, 2.0]) == 2.5
-    assert median([5.0, 1.0, 2.0]) == 2.0
-    with pytest.raises(ValueError, match="no values"):
-        median([])
 
 
 @pytest.mark.parametrize("quorum", [0.8, 1.0])
