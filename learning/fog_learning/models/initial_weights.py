@@ -16,10 +16,10 @@ DRAWN: Final = 1 << 17
 """Values that are drawn at a time; the result does not depend on it."""
 
 
-def first_weights(spec: ModelSpec, first: int = 0, last: int | None = None, seed: int = 0) -> dict[str, np.ndarray[Any, Any]]:
+def first_weights(spec: ModelSpec, seed: int = 0) -> dict[str, np.ndarray[Any, Any]]:
     """Parameter name -> float64 values, drawn block by block from stream("weights", seed, block name)."""
     weights: dict[str, np.ndarray[Any, Any]] = {}
-    draw_weights(spec, lambda name, shape: weights.setdefault(name, np.empty(shape)), first, last, seed)
+    draw_weights(spec, lambda name, shape: weights.setdefault(name, np.empty(shape)), seed=seed)
     return weights
 
 

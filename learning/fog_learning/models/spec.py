@@ -97,15 +97,15 @@ class ModelSpec(Struct, frozen=True):
         """Input shape of block `first` for one example."""
         return self.input_shape if first == 0 else self.facts()[first - 1].output_shape
 
-    def parameter_shapes(self, first: int = 0, last: int | None = None) -> dict[str, Shape]:
-        """`{block}.{layer}.{parameter}` -> shape, in order, of a range of blocks; of the whole model with its side heads."""
-        shape, shapes = self.shape_before(first), {}
-        for block in self.span(first, last):
+    def parameter_shapes(self) -> dict[str, Shape]:
+        """`{block}.{layer}.{parameter}` -> shape, in order, of the whole model with its side heads."""
+        shape, shapes = self.input_shape, {}
+        for block in self.span():
             for layer in block.layers:
                 for name, size in layer.parameters(shape).items():
                     shapes[f"{block.name}.{layer.name}.{name}"] = size
                 shape = layer.output(shape)
-        for head in self.exits if (first, last) == (0, None) else ():
+        for head in self.exits:
             shapes |= head.spec.parameter_shapes()
         return shapes
 

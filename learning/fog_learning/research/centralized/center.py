@@ -106,16 +106,16 @@ class Center(Machine):
             case Rewound(_, roster):
                 self._meet(roster)
                 missing: list[Command] = [Send(task, AskSamples(), latest=True) for task, slot in self.sources.items() if slot not in self.samples]
-                return [*missing, *self._train_if_ready(now)]
+                return [*missing, *self._train_if_ready()]
             case Joined(peer) if peer.role == "source":
                 self.sources[peer.task], self.owners[peer.slot] = peer.slot, peer.task
                 return [] if peer.slot in self.samples or self.phase == "starting" else [Send(peer.task, AskSamples(), latest=True)]
             case Left(peer, False) if peer.role == "source":
                 self.sources.pop(peer.task, None)
-                return self._train_if_ready(now)
+                return self._train_if_ready()
             case Delivered(sender, Samples(slot, samples, examples)) if slot not in self.samples and self.owners.get(slot) == sender:
                 self.samples[slot], self.counts[slot] = samples, examples
-                return self._train_if_ready(now)
+                return self._train_if_ready()
             case Delivered(sender, NoSamples(slot, why)) if slot not in self.samples and self.owners.get(slot) == sender:
                 return self.ledger.fail(f"slot {slot} does not share its samples: {why}")
             case Ran(("init",), refs):
@@ -144,7 +144,7 @@ class Center(Machine):
         self.sources = {peer.task: peer.slot for peer in roster if peer.role == "source"}
         self.owners |= {slot: task for task, slot in self.sources.items()}
 
-    def _train_if_ready(self, now: float) -> list[Command]:
+    def _train_if_ready(self) -> list[Command]:
         if self.phase != "collecting" or not self.samples or any(slot not in self.samples for slot in self.sources.values()):
             return []
         self.phase = "training"

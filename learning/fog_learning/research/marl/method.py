@@ -59,7 +59,7 @@ def check(job: JobFile, plan: Struct) -> None:
     if plan.replay < job.train.batch_size:
         raise ConfigError(f"method.replay: {plan.replay} transitions never fill a batch of {job.train.batch_size} (train.batch_size); raise it")
     _check_layouts(job, plan)
-    _check_starts(job, plan)
+    _check_starts(plan)
     key, rounds = ("method.meta.rounds", plan.meta.rounds) if plan.meta else ("train.rounds", job.train.rounds)
     before_last = (rounds - 1) * plan.episodes * plan.environment.steps
     if before_last < job.train.batch_size:
@@ -91,7 +91,7 @@ def _check_layouts(job: JobFile, plan: TeamPlan) -> None:
         raise ConfigError(f"method.layouts: {job.train.rounds} rounds reach only {turns} of {plan.layouts} layouts; lower it, or raise train.rounds")
 
 
-def _check_starts(job: JobFile, plan: TeamPlan) -> None:
+def _check_starts(plan: TeamPlan) -> None:
     if not plan.starts:
         return
     if plan.share or plan.slots == 1:
