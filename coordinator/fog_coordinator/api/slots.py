@@ -20,8 +20,8 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import Entry
 from fog_learning.core.class_counts import LARGEST
 from fog_learning.core.evaluation_sums import OWN, credible
-from fog_learning.protocols.rounds.adapting import adapted_name
-from fog_learning.protocols.rounds.origin import one_peer, parts_of
+from fog_learning.protocols.rounds.adaptation import adapted_name
+from fog_learning.protocols.rounds.result_origin import one_peer, parts_of
 
 
 def data_slots(entry: Entry) -> tuple[SlotShown, ...]:

@@ -15,13 +15,13 @@ from msgspec.structs import replace
 from fog_common.compat.backports import Self
 from fog_common.runtime.machine import Blob, Command, Handle, Numbers, OpNumbers, Peer, Ran, Ref, Run, Tag
 from fog_learning.compression.auto.chooser import SchemeChooser
+from fog_learning.compression.change_log import HeldModel, first
 from fog_learning.compression.descriptor import is_drawn, seed_of
 from fog_learning.compression.error_feedback import Residual, SentUpdate
 from fog_learning.compression.follower import Follower
-from fog_learning.compression.held import HeldModel, first
 from fog_learning.compression.messages import Delivery, Receipt, RoundReceipt, Stamp
 from fog_learning.compression.receipts import Receipts
-from fog_learning.compression.reference import ChangeTrail, ReferenceModel
+from fog_learning.compression.reference_model import ChangeTrail, ReferenceModel
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
@@ -415,7 +415,7 @@ class CompressedClientChannel(Struct):
         return self.follower.follow(_digest(model), tag) or (None if self.started else first(tag, layers))
 
     def fetched(self, event: Ran) -> None:
-        """Take the end of an op of `fetch`, or of `held.first`."""
+        """Take the end of an op of `fetch`, or of `change_log.first`."""
         if "bytes" in event.numbers:
             self.follower.begin(event.refs, event.numbers)
         else:

@@ -15,7 +15,7 @@ from msgspec import Struct, field
 
 from fog_common.runtime.machine import Numbers, Ref, Run, Tag
 from fog_common.wire.control.slots import Slots
-from fog_learning.compression.held import HeldModel
+from fog_learning.compression.change_log import HeldModel
 from fog_learning.compression.messages import Receipt, RoundReceipt, Stamp
 from fog_learning.job.compression_scheme import Scheme
 

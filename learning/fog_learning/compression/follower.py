@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from msgspec import Struct, field
 
 from fog_common.runtime.machine import Blob, Numbers, Ref, Run, Tag
-from fog_learning.compression.held import ChangeLog, CodedChange, HeldModel
+from fog_learning.compression.change_log import ChangeLog, CodedChange, HeldModel
 from fog_learning.compression.messages import Delivery
 
 
@@ -28,7 +28,7 @@ class Follower(Struct):
         return self.whole.digest if self.whole else self.models[0].digest if self.models else 0
 
     def begin(self, refs: Mapping[str, Ref], numbers: Numbers) -> None:
-        """Takes the outputs of `held.first`."""
+        """Takes the outputs of `change_log.first`."""
         self.models, self.log.model_bytes = [HeldModel.of(refs, numbers)], int(numbers["bytes"])
 
     def take(self, delivery: Delivery) -> None:

@@ -50,7 +50,7 @@ _ROWS: Final = (
     ),
     op_at("strategies.server_optimizers:server_opt", "average", engine="plain"),
     op_at("strategies.custom:aggregate", "average", engine="plain", strategy=True),
-    Op(name="grant", function="fog_learning.protocols.rounds.granting:grant_all", family="other", engine="plain", flops=lambda work, numbers: 0.0),
+    Op(name="grant", function="fog_learning.protocols.rounds.link_grants:grant_all", family="other", engine="plain", flops=lambda work, numbers: 0.0),
     op_at("protocols.buffered.ops:difference", "train", engine="plain"),
     op_at(
         "protocols.buffered.ops:advance",

@@ -11,7 +11,7 @@ from msgspec import Struct
 from fog_common.energy.hardware import Board
 from fog_common.runtime.machine import Numbers, Peer
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.rounds.granting import GrantAnswer, asked_slots
+from fog_learning.protocols.rounds.link_grants import GrantAnswer, asked_slots
 from fog_sim.cell import Allowance, Cell
 from fog_sim.costs import Costs
 from fog_sim.interfaces import Port

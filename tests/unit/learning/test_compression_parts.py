@@ -12,12 +12,12 @@ from fog_common.runtime.checkpoints import record
 from fog_common.runtime.checkpoints.record import Record
 from fog_common.runtime.machine import Blob, Handle
 from fog_common.runtime.replicas import deltas
+from fog_learning.compression.change_log import HeldModel
 from fog_learning.compression.error_feedback import Residual
 from fog_learning.compression.follower import Follower
-from fog_learning.compression.held import HeldModel
 from fog_learning.compression.messages import CHANGES, Delivery, Stamp
 from fog_learning.compression.receipts import Receipts
-from fog_learning.compression.reference import MODELS, ChangeTrail, ReferenceModel
+from fog_learning.compression.reference_model import MODELS, ChangeTrail, ReferenceModel
 from fog_learning.job.compression_scheme import Scheme
 
 FIRST = ({"reference": Handle("w1")}, {"digest": 1.0, "bytes": 1000.0})

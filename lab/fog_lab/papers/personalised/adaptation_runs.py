@@ -12,7 +12,7 @@ from fog_lab.papers.backend import read_once
 from fog_lab.papers.stage import Stage, star
 from fog_learning.core.backend import Backend, OpResult
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.rounds.adapting import adapted_name
+from fog_learning.protocols.rounds.adaptation import adapted_name
 from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import Costs, model_costs
 

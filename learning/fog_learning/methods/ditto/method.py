@@ -24,7 +24,7 @@ from fog_learning.job.sections import Count, JobFile, NotNegative
 from fog_learning.models import ModelSpec
 from fog_learning.protocols.buffered.descriptor import with_asynchronous
 from fog_learning.protocols.star import descriptor as star
-from fog_learning.protocols.star import personal
+from fog_learning.protocols.star import personalised
 from fog_learning.protocols.star.demands import demands as star_demands
 from fog_learning.protocols.star.trainer import TrainerOps
 
@@ -63,7 +63,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
 
 def check(job: JobFile, plan: Struct) -> None:
     refuse_idle(plan, "method", ("layers",), "each node has a whole personalised model in this method")
-    personal.check(job, plan)
+    personalised.check(job, plan)
 
 
 def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
@@ -83,12 +83,12 @@ def own(plan: Struct) -> OwnKind:
 
 
 SYNCHRONOUS = replace(
-    personal.PERSONAL,
+    personalised.PERSONAL,
     name="ditto",
     title="Ditto: personalised models, regularised towards a shared one",
     source="Li et al. 2021, Algorithm 1",
     plan=Plan,
-    ops=(*personal.PERSONAL.ops, TRAIN, EVALUATE),
+    ops=(*personalised.PERSONAL.ops, TRAIN, EVALUATE),
     build=build,
     check=check,
     idle=idle,

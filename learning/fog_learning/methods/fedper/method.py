@@ -16,7 +16,7 @@ from fog_learning.job.sections import BlockName, JobFile
 from fog_learning.models import is_own
 from fog_learning.protocols.buffered.descriptor import with_asynchronous
 from fog_learning.protocols.star import descriptor as star
-from fog_learning.protocols.star import personal
+from fog_learning.protocols.star import personalised
 
 
 class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -34,7 +34,7 @@ def check(job: JobFile, plan: Struct) -> None:
     assert isinstance(plan, Plan)
     if is_own(job.model) and not plan.head:
         raise ConfigError("method.head: the order of the blocks of a custom module is not known here; name its last one, e.g. head: [classifier]")
-    personal.check(job, plan)
+    personalised.check(job, plan)
 
 
 def preflight(model: ModelFacts, plan: Struct) -> list[str]:
@@ -45,7 +45,7 @@ def preflight(model: ModelFacts, plan: Struct) -> list[str]:
 
 
 SYNCHRONOUS = replace(
-    personal.PERSONAL,
+    personalised.PERSONAL,
     name="fedper",
     title="FedPer: a shared base, and a head for each node",
     source="Arivazhagan et al. 2019, Algorithms 1 and 2",

@@ -9,10 +9,10 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Delivered, Event, Numbers, OpNumbers, Ran, Ref, Run, Tag
+from fog_learning.compression.change_log import HeldModel
 from fog_learning.compression.channel import CompressedClientChannel
 from fog_learning.compression.descriptor import seed_of
 from fog_learning.compression.follower import Follower
-from fog_learning.compression.held import HeldModel
 from fog_learning.compression.messages import Delivery, Receipt, Stamp
 from fog_learning.protocols.tree.channel import PLAIN_MEMBER, Received
 from fog_learning.protocols.tree.compressed import CompressedMemberChannel, Downlink

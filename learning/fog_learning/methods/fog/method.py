@@ -72,10 +72,10 @@ from fog_learning.protocols.offload.movement.planner import FlowPlanner
 from fog_learning.protocols.offload.sharing import descriptor as sharing
 from fog_learning.protocols.offload.sharing.keeper import RowKeeper
 from fog_learning.protocols.rounds import first_weights
-from fog_learning.protocols.rounds.closing import Closing
 from fog_learning.protocols.rounds.contributions import Valuation
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.local_steps import StepChooser
+from fog_learning.protocols.rounds.quorum import Closing
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.secure.channel import SecureClientChannel, SecureServerChannel

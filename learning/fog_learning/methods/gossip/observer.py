@@ -39,7 +39,7 @@ from fog_learning.methods.gossip.final_model import TAG, Collection
 from fog_learning.methods.gossip.messages import AskModel, Halted, Plan, Report, Told
 from fog_learning.protocols.evaluator.federated import PeerEvaluations
 from fog_learning.protocols.evaluator.remote import ModelRated, RemoteEvaluation, evaluated_remotely
-from fog_learning.protocols.rounds import origin
+from fog_learning.protocols.rounds import result_origin
 from fog_learning.protocols.rounds.strikes import MOST_EXAMPLES
 from fog_learning.protocols.rounds.train_metrics import LOSS, mean_metrics, train_metrics
 
@@ -167,7 +167,7 @@ class Observer(Machine):
                 del self.asked[number]
                 if at - number > NEWER or not self.ledger.waits_for(number):
                     return self._evaluated(number, {})
-                self.ledger.note(number, origin.of_one_peer(self.owners[sender].slot, at))  # a label, for which there is no gauge
+                self.ledger.note(number, result_origin.of_one_peer(self.owners[sender].slot, at))  # a label, for which there is no gauge
                 self.ledger.hold(number, weights)
                 return self._evaluate(number, weights, now)
             case Delivered(sender, ModelRated() as answer) if self.evaluations is not None:
@@ -324,6 +324,6 @@ class Observer(Machine):
             self.ledger.classes = UNSET
         (finish,) = self.ledger.finish(self.result)
         assert isinstance(finish, Finish)
-        parts = origin.of_parts({self.owners[name].slot: part for name, part in self.collection.parts.items()})
+        parts = result_origin.of_parts({self.owners[name].slot: part for name, part in self.collection.parts.items()})
         figures = finish.numbers if len(finish.numbers) + len(parts) <= FEW else without_parts(finish.numbers)
         return [*rated, replace(finish, numbers=figures | parts)]

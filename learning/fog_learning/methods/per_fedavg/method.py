@@ -22,7 +22,7 @@ from fog_learning.job.sections import JobFile, Positive
 from fog_learning.models import ModelSpec
 from fog_learning.protocols.buffered.descriptor import with_asynchronous
 from fog_learning.protocols.star import descriptor as star
-from fog_learning.protocols.star import personal
+from fog_learning.protocols.star import personalised
 from fog_learning.protocols.star.demands import demands as star_demands
 from fog_learning.protocols.star.trainer import TrainerOps
 
@@ -63,7 +63,7 @@ def check(job: JobFile, plan: Struct) -> None:
     refuse_idle(plan, "method", ("layers",), "a node adapts the whole model in this method")
     if plan.form == "first_order":
         refuse_idle(plan, "method", ("delta",), "only form: hessian_free reads it")
-    personal.check(job, plan)
+    personalised.check(job, plan)
 
 
 def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
@@ -83,12 +83,12 @@ def own(plan: Struct) -> OwnKind:
 
 
 SYNCHRONOUS = replace(
-    personal.PERSONAL,
+    personalised.PERSONAL,
     name="per_fedavg",
     title="Per-FedAvg: a shared model that each node adapts in one step",
     source="Fallah et al. 2020, Algorithm 1",
     plan=Plan,
-    ops=(*personal.PERSONAL.ops, TRAIN, *rows("adapt")),
+    ops=(*personalised.PERSONAL.ops, TRAIN, *rows("adapt")),
     build=build,
     check=check,
     idle=idle,

@@ -1,1 +1,1 @@
-"""Parts of all protocols that work in rounds: quorum and deadline, client sampling, strikes. Read `closing.py` first."""
+"""Parts of all protocols that work in rounds: quorum and deadline, client sampling, strikes. Read `quorum.py` first."""

@@ -29,7 +29,7 @@ was called by a lost server, and waits for that round. An update of an older rou
 `late_rounds` rounds late: with n (1 + s)^-staleness in the open or the next round, s rounds later; it never helps the quorum.
 All other updates are dropped and measured. With `participation` only the chosen trainers are called, and only their updates count.
 A trainer whose updates never count is left out of the rounds (fog_learning.protocols.rounds.slow_members).
-With `participation.grants` the link has the last word on who is called, and may garble updates (fog_learning.protocols.rounds.granting). A round whose
+With `participation.grants` the link has the last word on who is called, and may garble updates (fog_learning.protocols.rounds.link_grants). A round whose
 updates are all garbled, or in which no node may send, closes with the weights that it began with.
 With `adaptation` the call after the last round makes each trainer run `evaluate_adapted` (fog_learning.training.adaptation) once for each number of steps.
 Held-out trainers take part in that call alone.
@@ -54,19 +54,19 @@ from fog_learning.job.sections import JobFile
 from fog_learning.protocols.evaluator import descriptor as evaluator
 from fog_learning.protocols.evaluator.descriptor import Evaluator
 from fog_learning.protocols.evaluator.remote import EVALUATOR, RemoteEvaluation
-from fog_learning.protocols.rounds.closing import Closing
 from fog_learning.protocols.rounds.contributions import Valuation
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest
 from fog_learning.protocols.rounds.local_steps import StepChooser
+from fog_learning.protocols.rounds.quorum import Closing
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.secure.channel import SecureClientChannel, SecureServerChannel
 from fog_learning.protocols.star.messages import Behind, CatchUp, CodedCall, CodedUpdate, NoUpdate, RoundCall, Update
+from fog_learning.protocols.star.participants import Newcomers, Trainers
 from fog_learning.protocols.star.server import Server
 from fog_learning.protocols.star.server_channel import CompressedServerEnd
 from fog_learning.protocols.star.trainer import Trainer, TrainerOps
 from fog_learning.protocols.star.trainer_channel import CompressedTrainerEnd
-from fog_learning.protocols.star.trainers import Newcomers, Trainers
 
 MESSAGES: Final = (RoundCall, Update, NoUpdate, *evaluator.MESSAGES)
 CODED_MESSAGES: Final = (CodedCall, CodedUpdate, Behind, CatchUp)

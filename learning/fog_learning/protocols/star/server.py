@@ -40,19 +40,19 @@ from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.sections import Adaptation, Stragglers
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
-from fog_learning.protocols.rounds.adapting import adapted_numbers
-from fog_learning.protocols.rounds.closing import Closing, stale_weight
+from fog_learning.protocols.rounds.adaptation import adapted_numbers
 from fog_learning.protocols.rounds.contributions import Valuation
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
 from fog_learning.protocols.rounds.hooks import RoundHooks
 from fog_learning.protocols.rounds.local_steps import StepChooser, pace_numbers
+from fog_learning.protocols.rounds.quorum import Closing, stale_weight
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.rounds.train_metrics import mean_metrics, measure_loss
 from fog_learning.protocols.secure.channel import TOO_FEW, Abandoned, Broken, Opened
 from fog_learning.protocols.star.messages import AnyUpdate, Branch, NoUpdate, RoundCall, Update, branch_of, stamp_of
+from fog_learning.protocols.star.participants import Trainers
 from fog_learning.protocols.star.server_channel import CHANNEL_OPS, Recall, ServerEvent, ServerWithChannel
 from fog_learning.protocols.star.tally import Counted, Tally
-from fog_learning.protocols.star.trainers import Trainers
 from fog_learning.strategies.commands import ServerStrategy, few
 
 AHEAD: Final = 8

@@ -31,8 +31,8 @@ from fog_common.runtime.machine import (
     WakeAt,
     Woke,
 )
+from fog_learning.compression.change_log import HeldModel
 from fog_learning.compression.channel import SERVER_OPS, CompressedServerChannel, PlainServerChannel
-from fog_learning.compression.held import HeldModel
 from fog_learning.core.evaluation_sums import OWN, federated_numbers
 from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.job.privacy import SMALLEST_GROUP

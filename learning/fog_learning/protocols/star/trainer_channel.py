@@ -27,9 +27,9 @@ from fog_common.runtime.machine import (
     Send,
     Started,
 )
+from fog_learning.compression.change_log import first
 from fog_learning.compression.channel import CompressedClientChannel, PlainClientChannel
 from fog_learning.compression.error_feedback import SentUpdate
-from fog_learning.compression.held import first
 from fog_learning.compression.messages import CHANGES
 from fog_learning.protocols.rounds.train_metrics import measure_loss
 from fog_learning.protocols.secure.channel import SecureClientChannel

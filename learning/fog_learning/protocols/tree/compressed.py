@@ -12,9 +12,9 @@ from typing import NamedTuple, Protocol
 from msgspec import field
 
 from fog_common.runtime.machine import Command, Delivered, Event, Failed, Handle, Joined, Left, Numbers, Ran, Ref, Rewound, Run, Send, Tag
+from fog_learning.compression.change_log import ChangeLog, HeldModel
 from fog_learning.compression.channel import CompressedClientChannel, decode, merge_decoded
 from fog_learning.compression.error_feedback import SentUpdate
-from fog_learning.compression.held import ChangeLog, HeldModel
 from fog_learning.compression.messages import Delivery, Receipt, Stamp
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.compression_scheme import Scheme

@@ -37,7 +37,7 @@ from fog_common.runtime.machine import (
 from fog_learning.core.evaluation_sums import federated_numbers, rated_numbers
 from fog_learning.core.round_log import Ledger
 from fog_learning.protocols.rounds.sampling import ClientSampler
-from fog_learning.protocols.rounds.sums import Sums
+from fog_learning.protocols.rounds.step_sums import Sums
 from fog_learning.research.fcddt.evaluation import TrunkEvaluation
 from fog_learning.research.fcddt.messages import MICRO_BATCHES, Cut, Evaluate, Features, FrontRows, Go, Heads, Local, NoStep, Plan, Step
 

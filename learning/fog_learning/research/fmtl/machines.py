@@ -11,11 +11,11 @@ from fog_common.runtime.machine import Command, Finish, Numbers, OpNumbers, Peer
 from fog_common.wire.control.pair_matrix import MOST_PAIRED
 from fog_learning.core.evaluation_sums import weighted_mean
 from fog_learning.protocols.star.messages import RoundCall, Update
+from fog_learning.protocols.star.participants import Trainers
 from fog_learning.protocols.star.server import Server
 from fog_learning.protocols.star.server_channel import Channel, ServerEvent
 from fog_learning.protocols.star.trainer import Trainer
 from fog_learning.protocols.star.trainer_channel import Called, TrainerEvent
-from fog_learning.protocols.star.trainers import Trainers
 from fog_learning.research.fmtl.plan import MultiTaskPlan
 
 

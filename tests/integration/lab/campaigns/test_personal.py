@@ -8,8 +8,8 @@ import pytest
 
 from fog_lab.campaigns import chaos
 from fog_learning.protocols.rounds.learner_state import LearnerState
+from fog_learning.protocols.star.participants import Trainers
 from fog_learning.protocols.star.trainer import Trainer
-from fog_learning.protocols.star.trainers import Trainers
 from fog_sim.faults import Fault, Schedule
 
 MODELS, _, ADAPTING = chaos.PERSONAL

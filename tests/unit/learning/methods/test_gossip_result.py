@@ -36,7 +36,7 @@ from fog_learning.methods.gossip.final_model import WINDOW
 from fog_learning.methods.gossip.messages import AskModel, Here, Report, Told
 from fog_learning.methods.gossip.observer import Observer
 from fog_learning.protocols.evaluator.remote import ModelRated
-from fog_learning.protocols.rounds.origin import of_parts, parts_of
+from fog_learning.protocols.rounds.result_origin import of_parts, parts_of
 from fog_learning.validation.job_reader import job_from, resolve_method
 
 ROUNDS = 2

@@ -11,7 +11,7 @@ from fog_common.runtime.machine import Command, Delivered, Finish, Handle, Joine
 from fog_common.wire.control.slots import Slots
 from fog_learning.job.participation import Participation
 from fog_learning.job.sections import Stragglers
-from fog_learning.protocols.rounds.granting import GrantAnswer, asked_slots
+from fog_learning.protocols.rounds.link_grants import GrantAnswer, asked_slots
 from fog_learning.protocols.star.messages import NoUpdate
 from fog_learning.protocols.star.server import Server
 from fog_learning.validation.job_reader import resolve_method

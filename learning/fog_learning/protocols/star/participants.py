@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Numbers, Peer
 from fog_common.wire.control.slots import Slots
-from fog_learning.protocols.rounds.granting import Granting
+from fog_learning.protocols.rounds.link_grants import Granting
 from fog_learning.protocols.rounds.sampling import ClientSampler, Showing
 from fog_learning.protocols.rounds.slow_members import Resting
 from fog_learning.protocols.star.messages import RoundCall, Update

@@ -8,7 +8,7 @@ from typing import Final
 from msgspec import Struct, field
 
 from fog_common.runtime.machine import Command, Handle, Numbers, Ref, Run, Tag
-from fog_learning.compression.held import ChangeLog, CodedChange, HeldModel
+from fog_learning.compression.change_log import ChangeLog, CodedChange, HeldModel
 from fog_learning.compression.messages import CHANGES, Delivery
 from fog_learning.job.compression_scheme import Scheme
 
@@ -33,7 +33,7 @@ class ReferenceModel(Struct):
 
     @classmethod
     def begin(cls, scheme: Scheme, refs: Mapping[str, Ref], numbers: Numbers, remembers: bool = False) -> ReferenceModel:
-        """From the outputs of `held.first`."""
+        """From the outputs of `change_log.first`."""
         held = HeldModel.of(refs, numbers)
         return cls(scheme, held, ChangeLog(int(numbers["bytes"])), remembers, held.digest)
 
