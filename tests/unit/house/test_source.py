@@ -170,7 +170,8 @@ ALLOWED = {
     "agent/fog_agent/commands/enrolment.py": {"time.time"},  # the words for a line that the broker refuses
     "agent/fog_agent/commands/join.py": {"time.time"},  # whether the new certificate has expired
     "agent/fog_agent/daemon/service.py": {"time.time", "time.localtime"},  # reported in heartbeats, for `fogctl doctor`; the hours of training
-    **{f"agent/fog_agent/worker/monitor/{name}.py": {"time.time"} for name in ("frozen", "sampling", "store")},  # the age of captured rows
+    "agent/fog_agent/shared/capture_store.py": {"time.time"},  # the age of captured rows, as in the next line
+    **{f"agent/fog_agent/worker/monitor/{name}.py": {"time.time"} for name in ("sampling", "training_snapshot")},
     "agent/fog_agent/shared/withheld_errors.py": {"time.time"},  # the date of an error, for `fog-agent check`
     "agent/fog_agent/commands/capture.py": {"time.strftime", "time.localtime"},  # their list
     "fogctl/fogctl/commands/doctor.py": {"time.time"},  # compared with the other clocks
