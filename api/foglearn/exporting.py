@@ -16,7 +16,7 @@ from fog_common.wire.api.requests import ListNodes, PlanJob, ReadJob, ReadModel,
 from fog_common.wire.api.states import ENDED, FINISHED, ONLINE
 from fog_common.wire.serving.deployment import Precision
 from fog_common.wire.text import gist, printable
-from fog_learning.job.export import EXPORT, export_file
+from fog_learning.job.export_job import EXPORT, export_file
 from fog_learning.job.sections import job_spec
 from fog_learning.models import needs_node
 from fog_learning.validation.job_reader import job_from

@@ -15,7 +15,7 @@ from fog_common import config
 from fog_common.errors import ConfigError
 from fog_learning.job.sections import Nodes, job_spec
 from fog_learning.validation.job_reader import job_in
-from fog_learning.validation.unused_keys import warnings_in
+from fog_learning.validation.job_warnings import warnings_in
 from foglearn.bundled_files import bundled_files
 
 JobSource: TypeAlias = str | os.PathLike[str] | Mapping[str, Any]

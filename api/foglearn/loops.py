@@ -18,7 +18,7 @@ from fog_learning.core.registry import method_of
 from fog_learning.features.retraining import require_captured
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.validation.job_reader import job_in
-from fog_learning.validation.unused_keys import warnings_in
+from fog_learning.validation.job_warnings import warnings_in
 from foglearn.client import Client
 from foglearn.pretrained import with_base
 from foglearn.projects import Note, ship

@@ -19,8 +19,8 @@ from fog_common.wire.api.jobs import JobResult, JobStatus
 from fog_common.wire.api.requests import FetchResult, ReadJob
 from fog_common.wire.api.states import ENDED
 from fog_learning.core.registry import METHODS
+from fog_learning.job.base_weights import with_local_weights
 from fog_learning.job.sections import MAX_NODES, JobFile
-from fog_learning.job.weights import with_local_weights
 from fog_learning.models import is_allowed
 from fog_learning.models.groups import check_fleet, model_sections
 from fog_learning.models.user_code import NOT_SUBMITTED

@@ -48,7 +48,7 @@ def _with_base(client: Client, spec: dict[str, Any], **options: Any) -> dict[str
 def _idle_on_fleet(client: Client, spec: dict[str, Any], name: str) -> list[str]:
     """Warnings that only the job's placement can give; none for a job that waits for nodes."""
     from fog_learning.validation.job_reader import job_from
-    from fog_learning.validation.unused_keys import has_keys_for_heads, warnings_of_tasks
+    from fog_learning.validation.job_warnings import has_keys_for_heads, warnings_of_tasks
 
     try:
         job = job_from(spec)

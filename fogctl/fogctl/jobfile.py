@@ -47,7 +47,7 @@ def job_and_warnings(
     """As changed_job, with the warnings that it has printed."""
     from fog_common import config
     from fog_learning.validation.job_reader import job_in
-    from fog_learning.validation.unused_keys import warnings_in
+    from fog_learning.validation.job_warnings import warnings_in
 
     for text in sets or ():
         document = document.overridden("--set", *config.assignment(text, "--set"))

@@ -15,9 +15,9 @@ from fog_common.wire.api.slots import OwnModelShown
 from fog_common.wire.text import printable
 from fog_learning.core.registry import plan_of
 from fog_learning.job.sections import JobFile
+from fog_learning.research.environments.animation.files import check_format, write_flight
+from fog_learning.research.environments.animation.flight import record_flight
 from fog_learning.research.environments.episodes import ActingPolicy, play_episodes
-from fog_learning.research.environments.film.files import check_format, write_flight
-from fog_learning.research.environments.film.flight import record_flight
 from fog_learning.research.environments.greedy import greedy_policy
 from fog_learning.research.environments.opening import open_environment
 from fog_learning.research.environments.spaces import Spaces

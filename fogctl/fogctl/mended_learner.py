@@ -28,7 +28,7 @@ def mended_learner(result: str, trained: Mapping[str, Any] | UnsetType, project:
         ConfigError: The result has no Learner, a key cannot be changed, or the folder lacks the Learner's module.
     """
     from fog_common import config
-    from fog_learning.job.export import CODE_KEYS
+    from fog_learning.job.export_job import CODE_KEYS
     from fog_learning.job.learner import LearnerSection
 
     if trained is UNSET:

@@ -12,7 +12,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.model_card import read_card
-from fog_learning.job.weights import local_name
+from fog_learning.job.base_weights import local_name
 from fog_learning.training.backends.base_weights import places
 from fog_sim.coordinator import SimCoordinator
 

@@ -31,7 +31,7 @@ from fog_coordinator.state.effects import Tables
 from fog_coordinator.state.jobs.job import Job, decode_job
 from fog_coordinator.state.nodes.node import decode_node
 from fog_learning.core.arrays import Arrays, widened
-from fog_learning.job.weights import pinned_base
+from fog_learning.job.base_weights import pinned_base
 from fog_learning.protocols.star.server import Server
 from fog_learning.protocols.star.tally import Tally
 from fog_learning.protocols.star.trainer import Trainer

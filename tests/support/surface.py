@@ -114,7 +114,7 @@ def _keys(types: dict[str, Any]) -> Iterator[str]:
 def job_keys() -> Iterator[str]:
     from fog_learning.core.registry import METHODS
     from fog_learning.job.objectives import OBJECTIVES
-    from fog_learning.job.registered import RegisteredModel
+    from fog_learning.job.registry_model import RegisteredModel
     from fog_learning.job.sections import JobFile
     from fog_learning.models import MODELS, NAMED, check_model
     from fog_learning.models.exits import ExitKeys

@@ -7,7 +7,7 @@ from itertools import groupby
 from typing import Final
 
 from fog_learning.core.registry import METHODS
-from fog_learning.job.registered import RegisteredModel
+from fog_learning.job.registry_model import RegisteredModel
 from fog_learning.job.sections import JobFile
 from fog_learning.models import MODELS, NAMED
 from fog_learning.models.exits import ExitKeys

@@ -27,9 +27,9 @@ from fog_common.wire.serving.deployment import MeasuredMemory
 from fog_learning.core.backend import Backend, open_backend
 from fog_learning.core.registry import method_of
 from fog_learning.features.retraining import captured_conflict
+from fog_learning.job.base_weights import local_name, pinned_base
 from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import JobFile
-from fog_learning.job.weights import local_name, pinned_base
 from fog_learning.models import is_allowed
 from fog_learning.models.user_code import admit_module
 

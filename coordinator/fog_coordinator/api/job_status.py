@@ -50,7 +50,7 @@ from fog_learning.core.job_metrics import COUNTED_ROUND
 from fog_learning.core.source_contributions import GAIN, by_slot, without_parts
 from fog_learning.features.differential_privacy import few_nodes_warning
 from fog_learning.job.sections import Budgets
-from fog_learning.validation.unused_keys import warnings_of_tasks
+from fog_learning.validation.job_warnings import warnings_of_tasks
 
 
 def class_metrics(job: Job) -> ClassMetrics | UnsetType:

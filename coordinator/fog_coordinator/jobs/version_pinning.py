@@ -19,12 +19,12 @@ from fog_coordinator.registry.modules import check_model_name, held_module, name
 from fog_coordinator.registry.registry import ModelRegistry, only_code, only_weights
 from fog_learning.core.method import Method
 from fog_learning.core.model_card import card_for
-from fog_learning.job.export import CODE_KEYS
+from fog_learning.job.base_weights import in_registry, pinned_base, with_local_weights
+from fog_learning.job.export_job import CODE_KEYS
 from fog_learning.job.learner import LearnerSection
 from fog_learning.job.pretrained import is_pretrained, pretrained_of
-from fog_learning.job.registered import registered_model
+from fog_learning.job.registry_model import registered_model
 from fog_learning.job.sections import JobFile, job_spec
-from fog_learning.job.weights import in_registry, pinned_base, with_local_weights
 from fog_learning.models import model_name
 
 

@@ -8,7 +8,7 @@ from fog_common.errors import ConfigError
 from fog_coordinator.planning import planner
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
-from fog_learning.core.costs.large import checkpoint_bytes, sent_bytes
+from fog_learning.core.costs.large_models import checkpoint_bytes, sent_bytes
 from fog_learning.core.registry import method_of
 from fog_learning.validation.job_reader import job_from
 

@@ -26,7 +26,7 @@ from fog_coordinator.planning.cost import links_of, messaging_s, step_cost, valu
 from fog_coordinator.planning.free_tasks import MOST_ASSIGNMENTS, FreeTask, free_tasks, worker_bytes
 from fog_coordinator.planning.greedy import greedy, room_for_all
 from fog_learning.core.costs.demands import Demands, role_bytes
-from fog_learning.core.costs.large import large_bytes
+from fog_learning.core.costs.large_models import large_bytes
 from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of
 from fog_learning.data.known import known_shape, known_test_examples

@@ -14,8 +14,8 @@ from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.files.holdings import Holdings
 from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.state.jobs.job_table import JobTable
+from fog_learning.job.base_weights import pinned_base
 from fog_learning.job.pretrained import is_pretrained
-from fog_learning.job.weights import pinned_base
 
 
 def check_files(spec: Mapping[str, Any], files: Holdings) -> None:

@@ -28,7 +28,7 @@ from fog_coordinator.state.jobs.job_table import Entry, JobTable
 from fog_coordinator.state.nodes.node_table import Registry
 from fog_learning.core.source_contributions import without_parts
 from fog_learning.job.pretrained import pretrained_of
-from fog_learning.job.registered import registered_model
+from fog_learning.job.registry_model import registered_model
 
 ADOPTION_S: Final = 300.0
 """Time after a start in which the versions from before it stay: nodes may still bring a job that the journal lacks, and that serves one."""

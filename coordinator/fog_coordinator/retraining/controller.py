@@ -30,7 +30,7 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.node_lists import cut
 from fog_coordinator.state.retraining import Loop
 from fog_coordinator.state.serving.rollout import Rollout
-from fog_learning.job.export import export_file
+from fog_learning.job.export_job import export_file
 from fog_learning.job.sections import Nodes
 
 STEP_S: Final = 0.5

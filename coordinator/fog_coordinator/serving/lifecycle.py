@@ -24,7 +24,7 @@ from fog_coordinator.state.jobs.job_table import JobTable
 from fog_coordinator.state.node_lists import cut
 from fog_coordinator.state.nodes.node_table import Registry
 from fog_coordinator.state.serving.served import Serving
-from fog_learning.job.registered import registered_model
+from fog_learning.job.registry_model import registered_model
 from fog_learning.job.sections import JobFile
 
 

@@ -134,7 +134,7 @@ def run_demo(
     """Run a job on a local fleet; gives (the fleet, data for --json, closing table for a person). JobFailed with the job's reason, ConfigError for a
     job or options that the fleet cannot serve."""
     from fog_common.errors import ConfigError
-    from fog_learning.job.weights import with_local_weights
+    from fog_learning.job.base_weights import with_local_weights
     from fog_learning.models.groups import check_fleet
     from fog_learning.validation.job_reader import job_from
     from fogctl.show.watch import summary_lines

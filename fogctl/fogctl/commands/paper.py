@@ -108,7 +108,7 @@ def run(
 def _check_gif(chosen: list[Experiment]) -> None:
     """ConfigError before anything runs."""
     from fog_lab.papers import EXPERIMENTS
-    from fog_learning.research.environments.film.files import check_format
+    from fog_learning.research.environments.animation.files import check_format
 
     if not any(one.animated for one in chosen):
         animated = ", ".join(name for name, one in EXPERIMENTS.items() if one.animated)

@@ -68,7 +68,7 @@ def learner_model(result: Path, card: ModelCard, project: Path | None, allow_mod
     _need_onnx()
     from fog_learning.core.arrays import Arrays
     from fog_learning.core.model_card import check_base
-    from fog_learning.job.registered import card_learner
+    from fog_learning.job.registry_model import card_learner
     from fog_learning.serving.export.learner import exported_files, written_by
     from fog_learning.training.process.parent import LearnerProcess
 

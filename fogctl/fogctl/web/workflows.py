@@ -21,7 +21,7 @@ from fog_common.wire.serving.deployment import Precision, StoredFile
 from fog_common.wire.types import Hash
 from fog_learning.job.sections import job_spec
 from fog_learning.validation.job_reader import job_in
-from fog_learning.validation.unused_keys import warnings_in
+from fog_learning.validation.job_warnings import warnings_in
 from fogctl.serving_job import serving_spec
 from fogctl.web.gateway import Gateway
 from foglearn import files, submission

@@ -104,7 +104,7 @@ def write(folder: Path, experiment: Experiment, outcome: Outcome, data: dict[str
         for plot in outcome.plots:
             written.append(draw(plot, folder / f"{experiment.name}-{plot.name}.png"))
     for film in outcome.animations:
-        from fog_learning.research.environments.film.files import write_flight
+        from fog_learning.research.environments.animation.files import write_flight
 
         written += [write_flight(film.flight, film.title, folder / f"{experiment.name}-{film.name}.{kind}") for kind in ("svg", "gif")[: 1 + gif]]
     shown = outcome if not why else Outcome(**{name: getattr(outcome, name) for name in outcome.__struct_fields__ if name != "plots"})

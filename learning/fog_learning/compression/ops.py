@@ -17,7 +17,7 @@ from fog_learning.compression.vectors import VectorForm, digest_of, has_changed
 from fog_learning.core.array_backend import ArrayBackend
 from fog_learning.core.arrays import Array, Arrays, narrowed
 from fog_learning.core.backend import OpResult
-from fog_learning.core.first_weights import init
+from fog_learning.core.init_op import init
 from fog_learning.core.op import Arguments
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.strategies.fedavg import COUNT, accumulate, on_grid

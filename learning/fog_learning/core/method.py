@@ -99,7 +99,7 @@ class Role(Struct, frozen=True):
     trial: str = ""
     """An op without inputs that a worker with a task of this role runs before it is ready; if it fails, the node refuses the job. '': none."""
     large_copies: Callable[[JobFile, ModelSpec], float] | None = None
-    """In place of `copies` for a large model (fog_learning.core.costs.large)."""
+    """In place of `copies` for a large model (fog_learning.core.costs.large_models)."""
 
 
 def evaluated_by(job: JobFile) -> tuple[Headline, ...]:

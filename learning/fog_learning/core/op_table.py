@@ -19,7 +19,7 @@ def op_at(function: str, family: str, trial: str = "", **keys: Any) -> Op:
 
 
 _ROWS: Final = (
-    op_at("core.first_weights:init", "train", engine="plain", strategy=True),
+    op_at("core.init_op:init", "train", engine="plain", strategy=True),
     op_at(
         "training.ops:train", "train", trial="try_train", flops=lambda work, numbers: 3.0 * work.batch * counted_steps(numbers), steps=counted_steps
     ),

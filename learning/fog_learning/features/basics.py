@@ -15,7 +15,7 @@ from fog_learning.core.registry import METHODS, method_of, plan_of
 from fog_learning.features.feature import DEFAULT_JOB, Feature
 from fog_learning.job.ineffective_keys import Idle, refuse_idle
 from fog_learning.job.objectives import OBJECTIVES, Prices
-from fog_learning.job.registered import registered_model
+from fog_learning.job.registry_model import registered_model
 from fog_learning.job.sections import Evaluation, GivenScale, JobFile, Partition
 from fog_learning.models import check_model, is_own, resolve_model
 

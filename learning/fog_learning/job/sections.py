@@ -27,7 +27,7 @@ from fog_learning.job.lr_schedule import Kind, Schedule
 from fog_learning.job.objectives import DEFAULT_OBJECTIVE, OBJECTIVES, Prices
 from fog_learning.job.participation import Participation
 from fog_learning.job.privacy import Privacy as Privacy  # noqa: PLC0414
-from fog_learning.job.retrain import Retrain
+from fog_learning.job.retraining import Retrain
 from fog_learning.job.strategy import StrategySection
 from fog_learning.job.table_format import TableFormat
 from fog_learning.job.views import WHOLE, Transform, View

@@ -21,7 +21,7 @@ from fog_coordinator.core import Core
 from fog_coordinator.files.holdings import SWEEP_S
 from fog_coordinator.jobs.version_pinning import pin
 from fog_learning.core.arrays import Arrays
-from fog_learning.job.weights import with_local_weights
+from fog_learning.job.base_weights import with_local_weights
 from fog_learning.training.backends.base_weights import load_weights
 from support.operated import Operated
 from support.projects import JOB, write_project

@@ -15,7 +15,7 @@ from fog_common import config
 from fog_common.errors import ConfigError
 from fog_coordinator.shell.config import CoordinatorConfig
 from fog_learning.validation.job_reader import job_from
-from fog_learning.validation.unused_keys import warnings_in
+from fog_learning.validation.job_warnings import warnings_in
 from fog_sim.faults import Schedule
 from fog_sim.links import Fleet
 from fog_sim.shape import Shape

@@ -54,7 +54,7 @@ from fog_coordinator.state.jobs.usage import MOST_METERS, Metering, SentMeter
 from fog_coordinator.state.serving.served import NodeMemory, Serving
 from fog_learning.core.costs.demands import SERVING_BYTES
 from fog_learning.core.method import Method
-from fog_learning.job.registered import registered_model
+from fog_learning.job.registry_model import registered_model
 from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import rounds_of
 

@@ -15,8 +15,8 @@ from fog_lab.papers.base import difference
 from fog_lab.papers.stage import Stage, StageTask, star
 from fog_learning.data.random_streams import stream
 from fog_learning.models import resolve_model
+from fog_learning.research.environments.animation.flight import FlightRecord, record_flight
 from fog_learning.research.environments.episodes import play_episodes
-from fog_learning.research.environments.film.flight import FlightRecord, record_flight
 from fog_learning.research.environments.greedy import greedy_policy
 from fog_learning.research.environments.opening import open_environment
 from fog_learning.research.environments.uav_settings import UavSettings

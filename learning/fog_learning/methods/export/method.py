@@ -22,7 +22,7 @@ from fog_learning.core.evaluation_sums import EXAMPLES
 from fog_learning.core.method import Method, Role, no_rounds
 from fog_learning.core.op import Op
 from fog_learning.job.ineffective_keys import refuse_idle
-from fog_learning.job.registered import card_learner, registered_model
+from fog_learning.job.registry_model import card_learner, registered_model
 from fog_learning.job.sections import JobFile
 from fog_learning.serving.exits.choice import LEAST_ROWS
 from fog_learning.serving.export.plan import EXIT_ROWS, NO_INT8, ExportPlan, judged_metric, loss_refusal

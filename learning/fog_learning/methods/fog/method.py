@@ -42,7 +42,7 @@ from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
 from fog_learning.compression.auto.chooser import SchemeChooser
 from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
-from fog_learning.core.costs.large import MIXING_COPIES, averaging_copies, training_copies
+from fog_learning.core.costs.large_models import MIXING_COPIES, averaging_copies, training_copies
 from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.core.method import LOSS, RATING, Method, ModelFacts, Role, ledger_of
 from fog_learning.core.op_table import rows

@@ -46,7 +46,7 @@ from msgspec import Struct
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression.descriptor import CODING_COPIES
-from fog_learning.core.costs.large import MIXING_COPIES, training_copies
+from fog_learning.core.costs.large_models import MIXING_COPIES, training_copies
 from fog_learning.core.method import LOSS, RATING, Method, Role, ledger_of
 from fog_learning.core.op_table import rows
 from fog_learning.features.aggregation import refuse_rule

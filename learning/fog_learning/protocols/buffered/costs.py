@@ -11,7 +11,7 @@ from fog_common.runtime.machine import RoundRecord
 from fog_learning.compression.descriptor import CODING_COPIES, link_bytes
 from fog_learning.compression.messages import CHANGES
 from fog_learning.core.costs.demands import Demands, role_bytes, shared_values, value_bytes
-from fog_learning.core.costs.large import large_bytes
+from fog_learning.core.costs.large_models import large_bytes
 from fog_learning.core.costs.traffic import Count
 from fog_learning.core.method import Method
 from fog_learning.core.round_settings import StarSettings

@@ -19,7 +19,7 @@ from fog_learning.core.costs.demands import (
     shared_values,
     value_bytes,
 )
-from fog_learning.core.costs.large import averaging_copies, large_bytes, training_copies
+from fog_learning.core.costs.large_models import averaging_copies, large_bytes, training_copies
 from fog_learning.core.op import CODE_FLOPS, combined
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import JobFile

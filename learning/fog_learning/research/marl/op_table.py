@@ -39,7 +39,9 @@ OPS: Final = (
         flops=lambda work, numbers: LEARN * work.batch * counted_steps(numbers),
         steps=counted_steps,
     ),
-    Op(name="add_errors", function=f"{_AT}.errors:add_errors", family="average", engine="plain", flops=lambda work, _: work.batch_size * work.slots),
+    Op(
+        name="add_errors", function=f"{_AT}.td_error:add_errors", family="average", engine="plain", flops=lambda work, _: work.batch_size * work.slots
+    ),
     Op(name="mix", function=f"{_AT}.mixing:mix", family="train", flops=lambda work, numbers: LEARN * work.batch_size * _told(work, numbers)),
 )
 SHARING_OPS: Final = rows("accumulate_all", "mean")

@@ -69,7 +69,7 @@ from fog_learning.protocols.rounds.alarm import Alarm
 from fog_learning.protocols.rounds.step_sums import Sums
 from fog_learning.research.vertical.members import GRAPH, OPT, WEIGHTS
 from fog_learning.research.vertical.messages import AtLabel, Backward, Begin, Forward, MeanBranch, Parameters, Return, StepTrouble
-from fog_learning.research.vertical.pace import Pace
+from fog_learning.research.vertical.step_schedule import Pace
 
 GRADS = Handle("grads")
 

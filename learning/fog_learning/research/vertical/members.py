@@ -23,7 +23,7 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_learning.research.vertical.messages import AtLabel, Backward, Begin, Forward, MeanBranch, Parameters, Return, StepTrouble
-from fog_learning.research.vertical.pace import Pace
+from fog_learning.research.vertical.step_schedule import Pace
 
 WEIGHTS, OPT, GRAPH = (Handle(name) for name in ("weights", "opt", "graph"))
 """Values that ops update in place, so that a step allocates no lasting memory."""

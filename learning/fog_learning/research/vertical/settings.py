@@ -21,7 +21,7 @@ from fog_learning.models.sources import JointSpec, branch, seen_shape
 from fog_learning.research.vertical.junction import JunctionTask
 from fog_learning.research.vertical.members import JUNCTION, SegmentTask, ViewSource
 from fog_learning.research.vertical.messages import AtLabel, Backward, Begin, Forward, MeanBranch, Parameters, Return, StepTrouble
-from fog_learning.research.vertical.pace import Pace
+from fog_learning.research.vertical.step_schedule import Pace
 
 MESSAGES = (Return, AtLabel, Begin, Forward, Backward, Parameters, MeanBranch, StepTrouble)
 

@@ -24,7 +24,7 @@ from fog_learning.core.registry import plan_of
 from fog_learning.data import Columns, Dataset, load_dataset
 from fog_learning.data.splits.exit_holdout import exit_split
 from fog_learning.job.pretrained import pretrained_of
-from fog_learning.job.registered import card_learner, registered_model
+from fog_learning.job.registry_model import card_learner, registered_model
 from fog_learning.job.sections import JobFile
 from fog_learning.models import needs_node, resolve_model
 from fog_learning.models.exits import exit_keys

@@ -29,7 +29,7 @@ from fog_learning.core.model_card import (
     served_model,
     source_inputs,
 )
-from fog_learning.job.registered import card_learner
+from fog_learning.job.registry_model import card_learner
 from fog_learning.models import is_own, resolve_model
 from fog_learning.models.layers import Shape
 from fog_learning.models.pretrained.specs import is_network

@@ -21,7 +21,7 @@ from fog_common.wire.api.jobs import ModelCard
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.model_card import check_base
 from fog_learning.job.learner import LearnerSection
-from fog_learning.job.registered import card_learner
+from fog_learning.job.registry_model import card_learner
 from fog_learning.models import is_allowed
 from fog_learning.training.learner import Context, Learner, describe, whole_model
 from fog_learning.training.process.child import Mistake, build_learner

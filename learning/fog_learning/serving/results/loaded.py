@@ -35,8 +35,8 @@ from fog_learning.core.torch_weights import Weights, as_arrays, as_weights, deco
 from fog_learning.data.images.pixels import BadImage, decoded
 from fog_learning.data.requests.dataframes import encoded_columns
 from fog_learning.data.tokens import TextTokenizer
+from fog_learning.job.base_weights import local_name
 from fog_learning.job.pretrained import pretrained_of
-from fog_learning.job.weights import local_name
 from fog_learning.models import is_allowed
 from fog_learning.models.anomalies import anomaly_scores
 from fog_learning.models.build import build

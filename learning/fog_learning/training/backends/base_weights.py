@@ -17,7 +17,7 @@ from fog_common.system.bounded_reads import check_size
 from fog_common.wire import tensors
 from fog_learning.core.arrays import Arrays, narrowed, widened
 from fog_learning.core.model_card import check_mark
-from fog_learning.job.weights import local_name
+from fog_learning.job.base_weights import local_name
 from fog_learning.strategies.update_checks import is_finite
 
 SUFFIX = ".safetensors"

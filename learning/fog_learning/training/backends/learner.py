@@ -26,8 +26,8 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.model_card import short_digest
 from fog_learning.core.registry import method_of
 from fog_learning.features.metrics import missing_metrics
+from fog_learning.job.base_weights import local_name
 from fog_learning.job.sections import JobFile
-from fog_learning.job.weights import local_name
 from fog_learning.strategies.custom import BESIDE, Untrained, config_of, dtype_beside, extras_of, first_value, model_of, returned_beside
 from fog_learning.strategies.fedavg import on_grid
 from fog_learning.strategies.update_checks import is_finite, require_fit

@@ -12,7 +12,7 @@ from fog_lab.papers.base import ExperimentSettings
 from fog_lab.papers.marl import agents, uav
 from fog_lab.papers.marl.optimum import optimum
 from fog_lab.papers.marl.runs import LEARNERS, OWN, UAV, Flown, UavTeam
-from fog_learning.research.environments.film.flight import FlightRecord
+from fog_learning.research.environments.animation.flight import FlightRecord
 from fog_learning.research.environments.uav import UavField
 from fog_learning.research.environments.uav_settings import UavSettings
 

@@ -8,7 +8,7 @@ import pytest
 
 import foglearn
 from fog_learning.validation.job_reader import job_in
-from fog_learning.validation.unused_keys import warnings_in
+from fog_learning.validation.job_warnings import warnings_in
 from fog_sim.local import run_local
 from fogctl.app import run
 from support.idle_keys import CASES, MOVING, Case

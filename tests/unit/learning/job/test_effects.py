@@ -15,7 +15,7 @@ from fog_learning.core.registry import METHODS
 from fog_learning.job.ineffective_keys import Idle
 from fog_learning.job.sections import job_spec
 from fog_learning.validation.job_reader import job_in
-from fog_learning.validation.unused_keys import warnings_in, warnings_of_tasks
+from fog_learning.validation.job_warnings import warnings_in, warnings_of_tasks
 from fog_sim.costs import standin_backend
 from fog_sim.shape import uniform
 from fog_sim.world import START_S, Simulation

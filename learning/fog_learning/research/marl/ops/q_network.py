@@ -19,10 +19,10 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.data.random_streams import stream
 from fog_learning.research import segments
-from fog_learning.research.marl.ops.errors import squared
 from fog_learning.research.marl.ops.payloads import action_type, unpacked
 from fog_learning.research.marl.ops.practice import Practice
 from fog_learning.research.marl.ops.replay import Lived
+from fog_learning.research.marl.ops.td_error import squared
 from fog_learning.research.marl.plan import TeamPlan, team_plan
 from fog_learning.training.backends.dense import DenseNetwork
 from fog_learning.training.backends.tensors import TensorBackend

@@ -25,7 +25,7 @@ from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.protocols.buffered.costs import traffic
 from fog_learning.protocols.buffered.ops import advance, difference
 from fog_learning.validation.job_reader import job_from
-from fog_learning.validation.unused_keys import warnings_in
+from fog_learning.validation.job_warnings import warnings_in
 from fog_sim.replay import replay
 from support.backends import backend_for, first_of
 from support.few import few

@@ -10,10 +10,10 @@ import pytest
 from PIL import Image
 
 from fog_common.errors import ConfigError
+from fog_learning.research.environments.animation.files import write_flight
+from fog_learning.research.environments.animation.flight import record_flight
+from fog_learning.research.environments.animation.scene import Sprite, scene_of
 from fog_learning.research.environments.episodes import play_episodes
-from fog_learning.research.environments.film.files import write_flight
-from fog_learning.research.environments.film.flight import record_flight
-from fog_learning.research.environments.film.scene import Sprite, scene_of
 from fog_learning.research.environments.opening import open_environment
 from fog_learning.research.environments.uav_settings import UavSettings
 

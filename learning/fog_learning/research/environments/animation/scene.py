@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from fog_learning.research.environments.film.flight import FlightRecord, Xy
+from fog_learning.research.environments.animation.flight import FlightRecord, Xy
 
 WIDTH: Final = 480
 HEIGHT: Final = 556

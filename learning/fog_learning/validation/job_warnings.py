@@ -1,4 +1,4 @@
-"""Which keys of a checked job have no effect: those that its method and its features name, and those of the sections that all methods share. Pure."""
+"""The warnings of a checked job: keys without effect, and settings that may harm the model. Its method and its features name most of them. Pure."""
 
 from __future__ import annotations
 

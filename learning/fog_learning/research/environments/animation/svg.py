@@ -7,8 +7,8 @@ from html import escape
 from itertools import accumulate, pairwise
 from math import dist
 
-from fog_learning.research.environments.film.flight import FlightRecord
-from fog_learning.research.environments.film.scene import (
+from fog_learning.research.environments.animation.flight import FlightRecord
+from fog_learning.research.environments.animation.scene import (
     HEIGHT,
     INK,
     PAPER,

@@ -6,8 +6,8 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from fog_common.errors import ConfigError
-from fog_learning.research.environments.film.flight import FlightRecord
-from fog_learning.research.environments.film.svg import flight_svg
+from fog_learning.research.environments.animation.flight import FlightRecord
+from fog_learning.research.environments.animation.svg import flight_svg
 
 
 def check_format(suffix: str) -> None:
@@ -24,7 +24,7 @@ def write_flight(flight: FlightRecord, title: str, file: Path) -> Path:
     if file.suffix == ".svg":
         file.write_text(flight_svg(flight, title), encoding="utf-8")
     else:
-        from fog_learning.research.environments.film.gif import flight_gif
+        from fog_learning.research.environments.animation.gif import flight_gif
 
         file.write_bytes(flight_gif(flight, title))
     return file

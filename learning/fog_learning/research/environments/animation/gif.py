@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from PIL import Image, ImageColor, ImageDraw, ImageFont
 
-from fog_learning.research.environments.film.flight import FlightRecord, Xy
-from fog_learning.research.environments.film.scene import (
+from fog_learning.research.environments.animation.flight import FlightRecord, Xy
+from fog_learning.research.environments.animation.scene import (
     HEIGHT,
     INK,
     NONE,
