@@ -15,8 +15,8 @@ from bench.scale.agents import FLEET, JOB, StandInAgent, job_file, stand_ins
 from fog_common.bus.base import BusEvent, Connected, Received
 from fog_common.wire.control.messages import Desired, Request
 from fog_coordinator.core import Core
-from fog_coordinator.routing import requests
-from fog_coordinator.routing.exchange import Exchange
+from fog_coordinator.messaging import request_dispatch
+from fog_coordinator.messaging.exchange import Exchange
 from fog_coordinator.state.effects import Answer, JournalRecord, Tell
 
 LATENCY_S: Final = 0.01
@@ -48,7 +48,7 @@ class PlayedFleet:
     def ask(self, verb: str, **arguments: Any) -> None:
         """RuntimeError if the coordinator refuses."""
         with self._coordinator():
-            requests.answer(self.core, self.now, "operator", "bench", Request(f"r{next(self._numbers)}", verb, arguments))
+            request_dispatch.answer(self.core, self.now, "operator", "bench", Request(f"r{next(self._numbers)}", verb, arguments))
 
     def submit(self, method: str, **sections: Any) -> None:
         self.ask("job.submit", spec=job_file(method, **sections))

@@ -2,7 +2,7 @@
 
 Call a handler, then perform what `take()` returns, in order: a `JournalRecord` is durable before the `Tell`s behind it leave. Call
 `on_timer(now)` when `next_timer()` is reached. `now`: seconds of one clock that never goes back, also not over restarts; `wall` has the date.
-Requests of people are answered above the core, by fog_coordinator.routing.requests.
+Requests of people are answered above the core, by fog_coordinator.messaging.request_dispatch.
 """
 
 from __future__ import annotations
@@ -17,24 +17,24 @@ from fog_common.wire.api.access_control import NodeRecord, OperatorRole
 from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, PAUSED, WAITING
 from fog_common.wire.control.messages import Announce, Goodbye, Heartbeat, HeartbeatDelta, Identify, Placement, Presence, Reply
 from fog_common.wire.tensors import Buffer
-from fog_coordinator.files.holdings import Holdings
+from fog_coordinator.files.stored_files import Holdings
 from fog_coordinator.fleet.enrolment import Enrolments
 from fog_coordinator.fleet.fleet_state import FleetState
-from fog_coordinator.jobs import admission, pausing, revoking
+from fog_coordinator.jobs import admission, node_revocation, pausing
 from fog_coordinator.jobs.reconcile import Settling
 from fog_coordinator.jobs.result_checks import refusal, unfit
 from fog_coordinator.jobs.watchdog import BY_USER, Watchdog
 from fog_coordinator.registry.projects import project_digests
 from fog_coordinator.registry.registrar import Registrar
-from fog_coordinator.registry.results import ResultFiles
+from fog_coordinator.registry.result_files import ResultFiles
 from fog_coordinator.restart.adoption import Adoption
-from fog_coordinator.restart.quarantine import readable
+from fog_coordinator.restart.unreadable_rows import readable
 from fog_coordinator.security.audit import Audit
 from fog_coordinator.security.operators import Operators
 from fog_coordinator.security.refused_senders import Senders
 from fog_coordinator.security.signed_requests import Callers
 from fog_coordinator.security.user_directories import UserListing
-from fog_coordinator.serving.ingress import Ingress
+from fog_coordinator.serving.inference_access import Ingress
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.debug_trace import Story, worker_lines
 from fog_coordinator.state.disk_status import Storage
@@ -42,16 +42,16 @@ from fog_coordinator.state.effects import Answer, Effect, ShareResult, Tables, T
 from fog_coordinator.state.invariants import violations
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import Check
-from fog_coordinator.state.node_lists import with_nodes
+from fog_coordinator.state.leader_term import Term
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.unknown_nodes import Strangers
+from fog_coordinator.state.problem_texts import with_nodes
 from fog_coordinator.state.retraining import LoopTable
-from fog_coordinator.state.term import Term
 from fog_coordinator.state.timeouts import Rules
 from fog_coordinator.state.wall_clock import WallClock
 from fog_coordinator.telemetry.heartbeats import Intake
-from fog_coordinator.telemetry.idle_nodes import judge
 from fog_coordinator.telemetry.log_relay import LogRelay
+from fog_coordinator.telemetry.missing_updates import judge
 from fog_coordinator.telemetry.stats_relay import StatsRelay
 
 
@@ -411,7 +411,7 @@ class Core:
 
     def revoke(self, now: float, name: str, operator: str) -> None:
         self._story.add(now, "revoke", name)
-        revoking.revoke(now, name, operator, self._fleet_state, self._watchdog)
+        node_revocation.revoke(now, name, operator, self._fleet_state, self._watchdog)
 
     def placement(self, job: Job) -> Placement:
         """The job's table, as nodes are told."""

@@ -17,8 +17,8 @@ from fog_common.wire.api.requests import Body, Question
 from fog_common.wire.control.messages import Reply, Request
 from fog_common.wire.serving.deployment import Export, Signature
 from fog_coordinator.core import Core
-from fog_coordinator.routing import requests
-from fog_coordinator.routing.exchange import Accept, Exchange, Store, Turned, Unsent, filters
+from fog_coordinator.messaging import request_dispatch
+from fog_coordinator.messaging.exchange import Accept, Exchange, Store, Turned, Unsent, filters
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Answer, CheckModel, Erase, EraseFiles, JournalRecord, Row, ShareResult, Tell
 from fog_coordinator.state.timeouts import Rules
@@ -113,7 +113,7 @@ class SimCoordinator:
         assert self.core is not None
         self._asked += 1
         session = f"s{self._asked}"
-        requests.answer(self.core, self.world.kernel.now, USER, session, Request(f"r{self._asked}", verb, arguments))
+        request_dispatch.answer(self.core, self.world.kernel.now, USER, session, Request(f"r{self._asked}", verb, arguments))
         self._perform()
         return self.replies.pop(session)
 

@@ -19,7 +19,7 @@ from fog_common.wire.api.states import ENDED, RUNNING
 from fog_common.wire.control.personalised_models import OwnLack
 from fog_common.wire.data.consent import Sharer
 from fog_common.wire.serving.deployment import StoredFile
-from fog_coordinator.registry.results import ResultFiles
+from fog_coordinator.registry.result_files import ResultFiles
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_warnings import record_warnings
 from fog_learning.core.backend import Backend

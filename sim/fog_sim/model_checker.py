@@ -8,7 +8,7 @@ from fog_common.errors import FogError, Refused, WireError
 from fog_common.files.store import FileStore, load_file
 from fog_common.wire import tensors
 from fog_common.wire.serving.deployment import Export, Signature, TensorSpec
-from fog_coordinator.registry.check_queue import CheckOutcome
+from fog_coordinator.registry.export_queue import CheckOutcome
 from fog_coordinator.state.effects import CheckModel
 from fog_learning.core.model_card import read_card
 

@@ -29,7 +29,7 @@ from fog_common.runtime.personalised_models import KEEP
 from fog_common.runtime.serving_events import Respond
 from fog_common.transfer.messages import PublishFrame
 from fog_common.wire.control.messages import DesiredJob, Profile, WorkerState
-from fog_coordinator.placement.simple import data_task
+from fog_coordinator.placement.node_selection import data_task
 from fog_learning.core.backend import Backend
 from fog_learning.core.op_table import GRANT
 from fog_learning.core.registry import method_of

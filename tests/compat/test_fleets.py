@@ -29,8 +29,8 @@ from fog_common.runtime.machine import Peer, Rewound
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.wire.api.json_form import shown
 from fog_common.wire.api.requests import ReadLoops
-from fog_coordinator.registry.records import VersionRecord
-from fog_coordinator.restart.quarantine import READERS
+from fog_coordinator.registry.version_records import VersionRecord
+from fog_coordinator.restart.unreadable_rows import READERS
 from fog_coordinator.shell.journal import Journal
 from fog_learning.core.registry import METHODS
 from fog_learning.validation.job_reader import job_from
@@ -54,7 +54,7 @@ MOVED = {
     "jobs": (".top:", ".rewind:", ".rewind_view:", ".unfit:", ".link:"),
     "rounds": (".bytes:", ".joules:"),
 }
-"""Fields of the journal of version 1 that fog_coordinator.restart.migrations accounts for."""
+"""Fields of the journal of version 1 that fog_coordinator.restart.journal_migrations accounts for."""
 
 
 @pytest.fixture

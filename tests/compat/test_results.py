@@ -26,9 +26,9 @@ from fog_common.wire import tensors
 from fog_common.wire.api.jobs import JobResult
 from fog_common.wire.control.messages import Request
 from fog_coordinator.core import Core
-from fog_coordinator.routing import requests
+from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.shell.journal import Journal
-from fog_coordinator.shell.results import Results
+from fog_coordinator.shell.result_folder import Results
 from fog_coordinator.state.effects import Answer
 from fog_learning.core import model_card_v1
 from fog_learning.data.base import stratified_split
@@ -69,7 +69,7 @@ def fetched(job: str, folder: Path) -> Path:
     journal = Journal.in_folder(folder)
     core = Core("c", journal.load())
     journal.close()
-    requests.answer(core, 0.0, "operator", "s", Request("r", "job.result", {"job": job}))
+    request_dispatch.answer(core, 0.0, "operator", "s", Request("r", "job.result", {"job": job}))
     (reply,) = (effect.reply for effect in core.take() if isinstance(effect, Answer))
     body = msgspec.convert(msgspec.to_builtins(reply.body), JobResult)
     return Path(write_result(body, lambda digest: memoryview((V1 / f"{job}.safetensors").read_bytes()), folder)["weights"])

@@ -18,7 +18,7 @@ from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Announce, Heartbeat, Profile, Reply, Request
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest
 from fog_coordinator.core import Core
-from fog_coordinator.routing.exchange import Effect, Exchange
+from fog_coordinator.messaging.exchange import Effect, Exchange
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Answer, JournalRecord, Tables, Tell
 from foglearn.client import Signer

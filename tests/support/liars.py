@@ -11,7 +11,7 @@ import msgspec
 from fog_common.bus.base import Received
 from fog_common.errors import WireError
 from fog_common.wire import topics
-from fog_coordinator.routing.exchange import Exchange
+from fog_coordinator.messaging.exchange import Exchange
 from support.stand_ins import World
 
 ODD: Final = (

@@ -22,7 +22,7 @@ from fog_common.wire.api.requests import EnrolNodes, Question
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Announce, Control, Heartbeat, Profile, Reply, Request
 from fog_common.wire.security.enrolment import EnrolAnswer
-from fog_coordinator.shell import app, process, service
+from fog_coordinator.shell import app, leadership, service
 from fog_coordinator.shell.config import CoordinatorConfig
 from foglearn.client import Signer
 from foglearn.fleet.identities import Identities
@@ -45,7 +45,7 @@ class Machine:
         self.service: Any = None
         patch.setattr(service, "time", SimpleNamespace(time=lambda: self.now + self.wrong_s, monotonic=lambda: self.now))
         patch.setattr(service.Service, "run", lambda built: setattr(self, "service", built))
-        patch.setattr(process, "MqttBus", lambda *_, **__: self)
+        patch.setattr(leadership, "MqttBus", lambda *_, **__: self)
         patch.setattr(app, "stop_on_signals", lambda _: None)
         patch.setattr(app, "log_to_stderr", lambda *_: None)
 

@@ -33,7 +33,7 @@ from fog_common.wire.control.messages import (
 from fog_common.wire.control.table_delta import expanded
 from fog_common.wire.types import LARGEST
 from fog_coordinator.core import Core
-from fog_coordinator.routing import requests
+from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.state.effects import Answer, Effect, JournalRecord, ShareResult, Tables, Tell
 from fog_coordinator.state.jobs.job import decode_job
 from fog_coordinator.state.jobs.job_table import Check
@@ -271,7 +271,7 @@ class World:
     def _answer(self, verb: str, arguments: dict[str, Any]) -> Reply:
         assert self.core is not None
         self._asked += 1
-        requests.answer(self.core, self.now, "operator", f"s{self._asked}", Request(f"r{self._asked}", verb, arguments))
+        request_dispatch.answer(self.core, self.now, "operator", f"s{self._asked}", Request(f"r{self._asked}", verb, arguments))
         cut, self.cut_after = self.cut_after, None
         self.perform()
         self.cut_after = cut

@@ -31,7 +31,7 @@ from fog_common.system.child_process import environment
 SPAWNER = "fog_agent.worker.spawner"
 LATER_IMPORTS = {
     "fog_agent.app": ("fog_common.bus.mqtt",),
-    "fog_coordinator.shell.app": ("fog_coordinator.shell.process", "sqlalchemy.dialects.sqlite"),
+    "fog_coordinator.shell.app": ("fog_coordinator.shell.leadership", "sqlalchemy.dialects.sqlite"),
     SPAWNER: (),
 }
 """Program -> modules that it imports once it runs."""

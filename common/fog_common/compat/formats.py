@@ -6,9 +6,9 @@ Where each format is marked and converted:
 
 - checkpoints (key `format`): fog_learning/migrations.py
 - the agent's state files (`format_version`): fog_agent/shared/state_files.py, fog_agent/daemon/node/assignment_files.py
-- the journal (row `format` of the table `meta`): fog_coordinator/restart/migrations.py
+- the journal (row `format` of the table `meta`): fog_coordinator/restart/journal_migrations.py
 - results (`foglearn_format`): fog_learning/serving/results/result_file.py
-- records of the registry: fog_coordinator/registry/records.py
+- records of the registry: fog_coordinator/registry/version_records.py
 - numbered on their own, from 1: loops (fog_coordinator/state/retraining.py), captured rows (fog_agent/shared/capture_store.py), the
   reference for drift (fog_agent/worker/monitor/drift_tracker.py), and a job's copy of those rows (fog_learning/training/captured.py)
 - backups (`format` in backup.json, numbered on their own): fog_coordinator/shell/backup.py

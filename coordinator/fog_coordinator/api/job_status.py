@@ -21,19 +21,19 @@ from fog_common.wire.byte_counters import SAVED, SENT_AS
 from fog_common.wire.control.messages import WorkerState
 from fog_coordinator.api import plans
 from fog_coordinator.api.contributions import contributions
-from fog_coordinator.api.links import link_bytes, transfers
+from fog_coordinator.api.link_traffic import link_bytes, transfers
 from fog_coordinator.api.nodes import ago
 from fog_coordinator.api.primary_metrics import absent_metrics, figures
 from fog_coordinator.api.row_movement import rows_moved
 from fog_coordinator.api.secure_aggregation import secure_aggregation_problems
 from fog_coordinator.api.serving_status import abridged, serving_line, serving_shown
 from fog_coordinator.api.slots import data_slots, evaluated_peer, node_ratings, own_models, peer_models, slot_pairs
-from fog_coordinator.api.sources import sources
+from fog_coordinator.api.source_values import sources
 from fog_coordinator.api.usage import RoundSums, by_round
 from fog_coordinator.api.waits import Said, root_state, waits
 from fog_coordinator.core import Core
 from fog_coordinator.jobs import budgets
-from fog_coordinator.placement.consent import rows_stay
+from fog_coordinator.placement.row_consent import rows_stay
 from fog_coordinator.placement.tree import heads_with_data
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.history import ClosedRound
@@ -42,8 +42,8 @@ from fog_coordinator.state.jobs.job_table import Entry
 from fog_coordinator.state.jobs.job_warnings import warning_lines
 from fog_coordinator.state.jobs.privacy_spent import job_privacy
 from fog_coordinator.state.jobs.worker_reports import worker_of, workers_of
-from fog_coordinator.state.node_lists import mistakes
-from fog_coordinator.telemetry.idle_nodes import idle_lines
+from fog_coordinator.state.problem_texts import mistakes
+from fog_coordinator.telemetry.missing_updates import idle_lines
 from fog_learning.core.class_counts import class_totals, confusion, consistent, counts_of, in_one_form
 from fog_learning.core.evaluation_sums import credible
 from fog_learning.core.job_metrics import COUNTED_ROUND

@@ -13,9 +13,9 @@ from fog_common.wire.api.requests import PushModel, PushModule, PushWeights, Rea
 from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.core import Core
 from fog_coordinator.registry.lineage import with_version_privacy
-from fog_coordinator.registry.modules import check_model_name
 from fog_coordinator.registry.registry import NoExport
-from fog_coordinator.registry.uses import model_uses
+from fog_coordinator.registry.shipped_modules import check_model_name
+from fog_coordinator.registry.version_uses import model_uses
 from fog_coordinator.state.effects import CheckModel
 
 MOST_TAGS: Final = 16

@@ -14,7 +14,7 @@ from fog_common.wire.clocks import AGREE_S, lead_text
 from fog_common.wire.versions import cannot_seal
 from fog_coordinator.api.serving_status import provider_shown
 from fog_coordinator.core import Core
-from fog_coordinator.placement.disk import free_disk_bytes
+from fog_coordinator.placement.disk_space import free_disk_bytes
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.nodes.node import Node
 

@@ -10,11 +10,11 @@ from fog_common.privacy.error_bar import metric_names
 from fog_common.wire.api.fleet import PlaneBytes, Pong, Top, TopJob, TopNode
 from fog_coordinator.api import job_status
 from fog_coordinator.api.nodes import clock_lead_s, node_troubles
-from fog_coordinator.api.sources import extremes
+from fog_coordinator.api.source_values import extremes
 from fog_coordinator.core import Core
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.node_lists import merged
 from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.problem_texts import merged
 
 MAX_JOBS: Final = 50
 ROUNDS: Final = 40

@@ -17,23 +17,23 @@ from fog_coordinator.api.usage import RoundSums
 from fog_coordinator.core import Core
 from fog_coordinator.jobs import admission
 from fog_coordinator.jobs.version_pinning import pin
-from fog_coordinator.placement import choice
+from fog_coordinator.placement import by_cost
 from fog_coordinator.placement.auto_tree import explain_tree
-from fog_coordinator.placement.consent import rows_stay
-from fog_coordinator.placement.disk import disk_need
+from fog_coordinator.placement.disk_space import disk_need
 from fog_coordinator.placement.eligible import TaskNeeds, eligible, occupied, where_of
+from fog_coordinator.placement.row_consent import rows_stay
 from fog_coordinator.placement.tree import heads_with_data
 from fog_coordinator.planning import planner
-from fog_coordinator.planning.cost import compute_s
 from fog_coordinator.planning.free_tasks import free_tasks
 from fog_coordinator.planning.planner import Plan
+from fog_coordinator.planning.training_cost import compute_s
 from fog_coordinator.serving.lifecycle import check_service
 from fog_coordinator.serving.segment_nodes import HelperPool
 from fog_coordinator.serving.versions import cutting_of
 from fog_coordinator.state.jobs.history import History
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.node_lists import merged
 from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.problem_texts import merged
 from fog_learning.compression.auto.chooser import SchemeChooser
 from fog_learning.core.costs.traffic import Count
 from fog_learning.core.method import Method
@@ -139,7 +139,7 @@ def _with_placement(core: Core, job: Job) -> Plan | None:
     tasks = free_tasks(file, method)
     open_to = {task.task: eligible(core.registry, TaskNeeds(task.role.name, "free", where=where_of(file, task.role.name)), job, {}) for task in tasks}
     try:
-        found = choice.choose(file, method, tasks, job.roster, {node.node: node for node in core.registry}, open_to, job.needs)
+        found = by_cost.choose(file, method, tasks, job.roster, {node.node: node for node in core.registry}, open_to, job.needs)
     except ConfigError:
         return None
     return found.plan if found.plan is not None and job.plan is not None and found.plan.seconds < job.plan.seconds else None

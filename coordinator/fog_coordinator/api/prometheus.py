@@ -45,7 +45,7 @@ from fog_common.wire.serving.monitoring import MonitorState
 from fog_coordinator.api import job_status, plans
 from fog_coordinator.api.nodes import clock_lead_s
 from fog_coordinator.api.primary_metrics import headline, last_number
-from fog_coordinator.api.sources import sources
+from fog_coordinator.api.source_values import sources
 from fog_coordinator.core import Core
 from fog_coordinator.state.jobs.history import History
 from fog_coordinator.state.jobs.job import Job

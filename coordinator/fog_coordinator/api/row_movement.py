@@ -12,9 +12,9 @@ from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.row_movement import RowCosts, RowFlow, RowPlace, RowsMoved
 from fog_common.wire.data.consent import RowTerms, Sharer
 from fog_common.wire.facts import NodeLink
-from fog_coordinator.placement.consent import row_terms
+from fog_coordinator.placement.row_consent import row_terms
 from fog_coordinator.planning import planner
-from fog_coordinator.planning.cost import compute_s
+from fog_coordinator.planning.training_cost import compute_s
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node_table import Registry
 from fog_learning.core.costs.demands import TRAIN, UPDATE_FLOPS, Phase, value_bytes

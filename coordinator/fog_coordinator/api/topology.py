@@ -14,7 +14,7 @@ from fog_coordinator.api.job_status import named_job, task_shown
 from fog_coordinator.api.usage import by_node
 from fog_coordinator.core import Core
 from fog_coordinator.jobs.admission import trial
-from fog_coordinator.placement import simple, tree
+from fog_coordinator.placement import node_selection, tree
 from fog_coordinator.placement.auto_tree import explain_tree
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
@@ -57,10 +57,10 @@ def _dry_run(core: Core, file: JobFile, method: Method, slots: Sequence[str] = (
 def of_fleet(core: Core) -> list[TreeEntry]:
     """Every node that is known: as the tree of a job over all things and edges, nodes that have no part in that under the root."""
     known = {node.node: node for node in core.registry}
-    data = [node.node for node in simple.matching(Nodes(), core.registry)]
+    data = [node.node for node in node_selection.matching(Nodes(), core.registry)]
     lowest = min((tree.rank(known[name].profile.tier) for name in data), default=0)
     data = [name for name in data if tree.rank(known[name].profile.tier) == lowest]
-    root = simple.best(known.values(), data)
+    root = node_selection.best(known.values(), data)
     if root is None:
         return []
     plan = tree.plan(Topology(), data, known, known.keys(), root.node)

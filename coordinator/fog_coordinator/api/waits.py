@@ -23,8 +23,8 @@ from fog_coordinator.preflight.readiness import Lack, lacking, preflight
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import READY, task_state, worker_of
-from fog_coordinator.state.node_lists import grouped, merged
 from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.problem_texts import grouped, merged
 
 MAX_REASONS: Final = 4
 """Lines that say why other nodes do not take a task."""

@@ -20,10 +20,10 @@ from fog_common.wire.control.table_delta import header
 from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.serving.devices import DeviceTable
 from fog_common.wire.types import FEW, LARGEST
-from fog_coordinator.files.holdings import FileGrant
-from fog_coordinator.fleet.contacts import Contacts
+from fog_coordinator.files.stored_files import FileGrant
 from fog_coordinator.fleet.serving_deployment import deployment_of
 from fog_coordinator.fleet.table_excerpts import Excerpt, Excerpts
+from fog_coordinator.fleet.table_visibility import Contacts
 from fog_coordinator.security.job_keys import JobKeys, key_holder
 from fog_coordinator.security.table_mac import Seal
 from fog_coordinator.state.effects import Tell

@@ -28,10 +28,10 @@ from fog_coordinator.state.effects import EffectQueue, Erase, Tables
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import Check, JobTable
 from fog_coordinator.state.jobs.worker_reports import Ending
-from fog_coordinator.state.node_lists import cut
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
-from fog_coordinator.state.nodes.records import Records
+from fog_coordinator.state.nodes.operator_records import Records
+from fog_coordinator.state.problem_texts import cut
 from fog_coordinator.state.timeouts import Rules
 
 KEPT_PER_S: Final = 500

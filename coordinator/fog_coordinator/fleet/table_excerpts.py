@@ -14,7 +14,7 @@ from fog_common.runtime.machine import Peer
 from fog_common.wire.control.messages import Placement
 from fog_common.wire.control.table_delta import delta
 from fog_common.wire.facts import NodeLink
-from fog_coordinator.fleet.contacts import PUBLIC, WHOLE, Contacts, TaskGroup
+from fog_coordinator.fleet.table_visibility import PUBLIC, WHOLE, Contacts, TaskGroup
 
 NO_LINK: Final = NodeLink()
 WITHOUT_TASK: Final = frozenset({PUBLIC})

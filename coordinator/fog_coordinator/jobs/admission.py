@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.states import PREPARING, QUEUED, WAITING
 from fog_common.wire.text import listed
-from fog_coordinator.placement import choice, simple, tree
+from fog_coordinator.placement import by_cost, node_selection, tree
 from fog_coordinator.placement.auto_tree import first_tree
 from fog_coordinator.placement.eligible import (
     TaskNeeds,
@@ -27,16 +27,16 @@ from fog_coordinator.placement.eligible import (
     uncertified,
     where_of,
 )
-from fog_coordinator.placement.groups import group_on, ungrouped
+from fog_coordinator.placement.model_groups import group_on, ungrouped
 from fog_coordinator.planning import planner
 from fog_coordinator.planning.free_tasks import FreeTask, free_tasks, worker_bytes
 from fog_coordinator.serving.members import first_seats
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job, new_job
 from fog_coordinator.state.jobs.job_table import JobTable
-from fog_coordinator.state.node_lists import merged
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.problem_texts import merged
 from fog_coordinator.state.serving.served import Serving
 from fog_coordinator.state.timeouts import Rules
 from fog_learning.core.method import Method
@@ -90,9 +90,9 @@ def chosen_slots(job: Job, file: JobFile, method: Method, registry: Registry, ta
     if not any(role.bound == "slot" for role in method.roles):
         job.why = ""
         return True
-    matching, task = simple.matching(file.nodes, registry), slot_task(file, method)
+    matching, task = node_selection.matching(file.nodes, registry), slot_task(file, method)
     against = {node.node: refusals(node, task, job, {}) for node in matching}
-    job.roster, job.why = simple.roster(file.nodes, [node for node in matching if file.nodes.select.names or not against[node.node]], taken)
+    job.roster, job.why = node_selection.roster(file.nodes, [node for node in matching if file.nodes.select.names or not against[node.node]], taken)
     if not job.roster:
         full = [name for name, reasons in against.items() if reasons and all(reason.kind == "memory" for reason in reasons)]
         shut = merged((name, reason.text) for name, reasons in against.items() for reason in reasons if reason.kind in ("record", "torch"))
@@ -154,7 +154,7 @@ def place(job: Job, file: JobFile, method: Method, registry: Registry, taken: Ma
         role = next(task.role.name for task in tasks if not open_to[task.task])
         bars = merged((node.node, bar.text) for node in registry if (bar := barred(node, role, "free", job) or unable(node, role, job)) is not None)
         return WAITING, "; ".join([f"no node is online that could run {role}", *bars])
-    chosen = choice.choose(file, method, tasks, job.roster, known, open_to, needs, last_resort)
+    chosen = by_cost.choose(file, method, tasks, job.roster, known, open_to, needs, last_resort)
     if chosen.why:
         return QUEUED, chosen.why
     groups = {name: group_on(file, slot, name, known.get(name)) for slot, name in enumerate(job.roster)}
@@ -163,7 +163,7 @@ def place(job: Job, file: JobFile, method: Method, registry: Registry, taken: Ma
         full = [name for name in job.roster if groups[name] == group and name in known and short(known[name], slot, job) is not None]
         if lack := short_of_memory(slot, job, registry, full):
             return QUEUED, lack
-    seats = simple.seats(method, tasks, job.roster, known, chosen.nodes)
+    seats = node_selection.seats(method, tasks, job.roster, known, chosen.nodes)
     for seat in seats:
         seat.model = UNSET if seat.movable else groups[seat.node] or UNSET
     if layers and file.topology != "auto":
@@ -205,7 +205,7 @@ def mark_heirs(seats: Sequence[Seat], file: JobFile, method: Method) -> None:
 
 
 def _unfit_root(job: Job, file: JobFile, method: Method, known: Mapping[str, Node], taken: Mapping[str, str], named: str) -> str:
-    """Why the node that the user wants for the root cannot take it; '' if it can, is only busy, or none is named. Its memory: see choice."""
+    """Why the node that the user wants for the root cannot take it; '' if it can, is only busy, or none is named. Its memory: see by_cost."""
     task = TaskNeeds(method.root, "free", where=where_of(file, method.root))
     reasons = refusals(known[named], task, job, taken) if named else ()
     why = merged((named, reason.text) for reason in reasons if reason.kind != "busy")
@@ -219,11 +219,11 @@ def _open(
     open_to: dict[str, list[Node]] = {}
     wanted: list[str] = []
     for task in tasks:
-        asked = TaskNeeds(task.role.name, "free", where=where_of(file, task.role.name))  # choice checks the memory, which depends on the cut
+        asked = TaskNeeds(task.role.name, "free", where=where_of(file, task.role.name))  # by_cost checks the memory, which depends on the cut
         fit = eligible((node for node in registry if task.role.name != method.root or named in ("", node.node)), asked, job, {})
         open_to[task.task] = [node for node in fit if node.node not in taken]
         if file.placement is None:
-            best, now = simple.best(fit, job.roster), simple.best(open_to[task.task], job.roster)
+            best, now = node_selection.best(fit, job.roster), node_selection.best(open_to[task.task], job.roster)
             if best is not None and best.profile.tier == "cloud" and (now is None or now.profile.tier != "cloud"):
                 wanted.append(best.node)  # a better node, only busy
     return open_to, wanted

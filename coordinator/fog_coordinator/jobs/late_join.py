@@ -8,9 +8,9 @@ from msgspec import UNSET
 
 from fog_common.wire.api.states import OFFLINE
 from fog_coordinator.moves.moves import take_over
-from fog_coordinator.placement import simple, tree
+from fog_coordinator.placement import node_selection, tree
 from fog_coordinator.placement.eligible import eligible, short, slot_task
-from fog_coordinator.placement.groups import group_on
+from fog_coordinator.placement.model_groups import group_on
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import Entry
@@ -43,7 +43,7 @@ def has_slot(job: Job, node: str) -> bool:
 
 def newcomers(entry: Entry, nodes: Iterable[Node], taken: Mapping[str, str]) -> list[Node]:
     """Those of the nodes that are eligible and have no slot of the job. taken: node -> job that has it."""
-    others = [node for node in simple.matching(entry.file.nodes, nodes) if not has_slot(entry.job, node.node)]
+    others = [node for node in node_selection.matching(entry.file.nodes, nodes) if not has_slot(entry.job, node.node)]
     return eligible(others, slot_task(entry.file, entry.method), entry.job, taken) if others else []
 
 
@@ -68,7 +68,9 @@ def join(entry: Entry, newcomer: Node, free: list[int], registry: Registry) -> s
         slot = len(job.roster)
         text = f"{newcomer.node} joins with its own data, slot {slot}"
         job.roster.append(newcomer.node)
-        seats = [simple.data_seat(role.name, slot, newcomer.node, newcomer, role.stateful, "") for role in method.roles if role.bound == "slot"]
+        seats = [
+            node_selection.data_seat(role.name, slot, newcomer.node, newcomer, role.stateful, "") for role in method.roles if role.bound == "slot"
+        ]
         for seat in sorted(seats, key=lambda seat: seat.role):
             seat.model = group or UNSET
             job.seating.append(seat)

@@ -11,8 +11,8 @@ from fog_common.wire.types import FEW
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.jobs import admission
 from fog_coordinator.jobs.pausing import go_on
-from fog_coordinator.jobs.regrouping import regroup
 from fog_coordinator.jobs.replan import replan
+from fog_coordinator.jobs.tree_changes import regroup
 from fog_coordinator.moves.moves import place_root_elsewhere
 from fog_coordinator.moves.next_view import settle
 from fog_coordinator.preflight.consistency import agree, lost_columns, note_scales
@@ -24,7 +24,7 @@ from fog_coordinator.preflight.vocabulary import encoded_inputs, note_layout
 from fog_coordinator.serving.lifecycle import admit_services, begin_service
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import Entry
-from fog_coordinator.state.node_lists import cut
+from fog_coordinator.state.problem_texts import cut
 from fog_learning.core.registry import plan_of
 
 

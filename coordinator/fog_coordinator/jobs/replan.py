@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_coordinator.placement import choice
+from fog_coordinator.placement import by_cost
 from fog_coordinator.placement.eligible import eligible, task_of
 from fog_coordinator.planning import planner
 from fog_coordinator.preflight.learners import learner_blocks, note_memory
@@ -40,7 +40,7 @@ def _replan(job: Job, file: JobFile, method: Method, registry: Registry, taken: 
         return ""
     job.replanned = True
     known = {node.node: node for node in registry}
-    standing, better = choice.again(file, method, job, known, _open(job, registry, taken))
+    standing, better = by_cost.again(file, method, job, known, _open(job, registry, taken))
     job.plan = standing or job.plan
     if standing is not None and job.blocks:  # only now is the size of the model known
         job.needs = {**job.needs, **standing.memory}
@@ -70,8 +70,8 @@ def relocate(now: float, job: Job, file: JobFile, method: Method, registry: Regi
         return ""
     known = {node.node: node for node in registry}
     if job.plan is not None and any(job.plan.places.get(seat.task) != seat.node for seat in seats):  # a task has moved: predict again
-        job.plan = choice.priced(file, method, job, known) or job.plan
-    moving = choice.elsewhere(now, file, method, job, known, _open(job, registry, taken))
+        job.plan = by_cost.priced(file, method, job, known) or job.plan
+    moving = by_cost.elsewhere(now, file, method, job, known, _open(job, registry, taken))
     for seat in seats:
         seat.wanted = moving.get(seat.task, "")
     return "; ".join(f"{seat.task} would be better off on {seat.wanted}: it moves there" for seat in seats if seat.wanted)

@@ -15,8 +15,8 @@ from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.files.modules import ShippedModule, pinned_module
 from fog_common.wire.files.projects import job_projects
 from fog_common.wire.serving.deployment import StoredFile
-from fog_coordinator.registry.modules import check_model_name, held_module, named_module
 from fog_coordinator.registry.registry import ModelRegistry, only_code, only_weights
+from fog_coordinator.registry.shipped_modules import check_model_name, held_module, named_module
 from fog_learning.core.method import Method
 from fog_learning.core.model_card import card_for
 from fog_learning.job.base_weights import in_registry, pinned_base, with_local_weights

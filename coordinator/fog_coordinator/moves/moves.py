@@ -18,7 +18,7 @@ from fog_coordinator.moves.live_workers import finishes
 from fog_coordinator.moves.recovery import holders, inherited_at, newest, recovery
 from fog_coordinator.placement import tree
 from fog_coordinator.placement.eligible import barred, eligible, is_there, note_refusal, refusals, refused, task_of
-from fog_coordinator.placement.simple import best
+from fog_coordinator.placement.node_selection import best
 from fog_coordinator.preflight.consistency import misfit
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job

@@ -11,7 +11,7 @@ from fog_coordinator.moves.live_workers import goes_on, leaves_in, still_live, w
 from fog_coordinator.moves.moves import move
 from fog_coordinator.moves.recovery import NOTHING, holders, newest, newest_label
 from fog_coordinator.moves.replica_holders import choose_buddies
-from fog_coordinator.placement.consent import row_terms
+from fog_coordinator.placement.row_consent import row_terms
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from functools import cache
 
-from fog_coordinator.placement.disk import holder_rank
+from fog_coordinator.placement.disk_space import holder_rank
 from fog_coordinator.placement.eligible import keeps_copies
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job

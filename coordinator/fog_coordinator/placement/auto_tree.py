@@ -10,9 +10,9 @@ from msgspec import UNSET, convert
 from msgspec.structs import replace
 
 from fog_common.wire.text import listed
-from fog_coordinator.placement import choice, simple, tree
+from fog_coordinator.placement import by_cost, node_selection, tree
 from fog_coordinator.placement.eligible import TaskNeeds, refusals, task_of, where_of
-from fog_coordinator.planning.cost import value
+from fog_coordinator.planning.training_cost import value
 from fog_coordinator.planning.tree_cost import Parents, TreeCosts, round_work
 from fog_coordinator.planning.tree_search import TreeSearch
 from fog_coordinator.state.jobs.assignments import Seat
@@ -33,7 +33,7 @@ SHOWN: Final = 8
 def costs_of(job: Job, file: JobFile, registry: Registry, further: Iterable[str] = ()) -> TreeCosts:
     """For the nodes of the job's seats, and further ones."""
     names = sorted({*further, *(seat.node for seat in job.seats)})
-    places = choice.places(names, {name: node for name in names if (node := registry.get(name)) is not None})
+    places = by_cost.places(names, {name: node for name in names if (node := registry.get(name)) is not None})
     return TreeCosts(round_work(file, len(job.roster), job.blocks)[0], places, job.roster, convert(file.method.get("costs", {}), LinkCosts))
 
 
@@ -56,7 +56,7 @@ def best_tree(job: Job, file: JobFile, registry: Registry, taken: Mapping[str, s
 
     owners = set(job.roster)
     others = [node for node in registry if node.node != root.node and may(node, as_root) and _may_move(file, root)]
-    roots = [root.node, *(node.node for node in sorted(others, key=lambda node: (tree.connected(node)[:2], simple.rank(node, owners))))]
+    roots = [root.node, *(node.node for node in sorted(others, key=lambda node: (tree.connected(node)[:2], node_selection.rank(node, owners))))]
     heads = [node.node for node in registry if may(node, as_head)]
     costs = costs_of(job, file, registry, [*roots, *heads])
     standing = standing_tree(job, costs)

@@ -18,16 +18,16 @@ from fog_common.wire.api.access_control import Right
 from fog_common.wire.api.states import OFFLINE, ONLINE, PLACED
 from fog_common.wire.control.messages import Profile, WorkerState
 from fog_common.wire.versions import cannot_seal, cannot_serve_strings
-from fog_coordinator.placement.disk import free_disk_bytes, root_bytes
+from fog_coordinator.placement.disk_space import free_disk_bytes, root_bytes
 from fog_coordinator.planning import planner
 from fog_coordinator.planning.free_tasks import worker_bytes
 from fog_coordinator.preflight.consistency import misfit
 from fog_coordinator.state.jobs.assignments import Seat, kind_of
 from fog_coordinator.state.jobs.job import Job, Refuser
 from fog_coordinator.state.jobs.worker_reports import READY, REFUSED, worker_of
-from fog_coordinator.state.node_lists import cut
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.problem_texts import cut
 from fog_coordinator.state.serving.served import ServedVersion
 from fog_coordinator.state.timeouts import Rules
 from fog_learning.core.costs.demands import LIGHT_BYTES, WORKER_BYTES

@@ -3,7 +3,7 @@
     seconds = sum over segments of: the way to it + one op + its blocks + the way of the scores back to the entry
 
 Each term counts by the share of the rows that get so far, which early exits lower. Joules are those of busy cores and of bytes at both ends
-of a way; the nodes are on anyway. The search is fog_coordinator.planning.chain.
+of a way; the nodes are on anyway. The search is fog_coordinator.planning.chain_search.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from msgspec import Struct
 
 from fog_common.wire.serving.deployment import EarlyExit, Export
 from fog_common.wire.serving.split import MOST_HOPS, Hop, LinkFigures, SegmentChain
-from fog_coordinator.planning.chain import Segment, best_chains
-from fog_coordinator.planning.cost import links_of, transfer_s, value
+from fog_coordinator.planning.chain_search import Segment, best_chains
+from fog_coordinator.planning.training_cost import links_of, transfer_s, value
 from fog_learning.job.node_profile import Place
 from fog_learning.job.objectives import Cost
 from fog_learning.job.sections import Placing

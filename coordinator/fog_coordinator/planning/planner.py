@@ -22,9 +22,9 @@ from fog_common.ids import Id
 from fog_common.wire.control.preflight_findings import BlockReport
 from fog_common.wire.text import listed
 from fog_common.wire.types import FEW, MANY, AnyFloat, Builtins, Names, Task, Text, Whole, Word
-from fog_coordinator.planning.cost import links_of, messaging_s, step_cost, value
 from fog_coordinator.planning.free_tasks import MOST_ASSIGNMENTS, FreeTask, free_tasks, worker_bytes
 from fog_coordinator.planning.greedy import greedy, room_for_all
+from fog_coordinator.planning.training_cost import links_of, messaging_s, step_cost, value
 from fog_learning.core.costs.demands import Demands, role_bytes
 from fog_learning.core.costs.large_models import large_bytes
 from fog_learning.core.method import Method

@@ -19,7 +19,7 @@ from fog_common.errors import ConfigError
 from fog_common.ids import CLOUD_SITE
 from fog_common.wire.facts import Link, Links
 from fog_coordinator.planning import planner
-from fog_coordinator.planning.cost import compute_s, transfer_s
+from fog_coordinator.planning.training_cost import compute_s, transfer_s
 from fog_learning.core.costs.demands import UPDATE_FLOPS, Phase
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.node_profile import UNSEEN, USUAL_LINK, Place

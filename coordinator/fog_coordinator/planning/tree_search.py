@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fog_coordinator.planning.cost import value
+from fog_coordinator.planning.training_cost import value
 from fog_coordinator.planning.tree_cost import Parents, TreeCosts
 from fog_learning.job.sections import Placing
 

@@ -18,8 +18,8 @@ from fog_coordinator.preflight.frozen_base import other_base
 from fog_coordinator.preflight.learners import agree_on_learner, misfit_learner, unequal_learners
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import READY, workers_of
-from fog_coordinator.state.node_lists import by_value
 from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.problem_texts import by_value
 from fog_learning.data.scaling import drowned, inputs_of
 from fog_learning.data.tables.columns import kinds_of
 from fog_learning.job.sections import Data

@@ -20,8 +20,8 @@ from fog_common.wire.types import LARGEST
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_warnings import record_warnings
 from fog_coordinator.state.jobs.worker_reports import workers_of
-from fog_coordinator.state.node_lists import by_value
 from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.problem_texts import by_value
 from fog_learning.core.costs.demands import LIGHT_BYTES, TRAIN
 from fog_learning.core.method import Method
 from fog_learning.core.round_settings import StarSettings

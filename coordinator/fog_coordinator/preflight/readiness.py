@@ -11,9 +11,9 @@ from fog_common.wire.api.states import OFFLINE
 from fog_coordinator.preflight.consistency import misfit, unequal
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import READY, REFUSED, worker_of
-from fog_coordinator.state.node_lists import mistakes
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.problem_texts import mistakes
 from fog_coordinator.state.timeouts import Rules
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.rounds.quorum import needed

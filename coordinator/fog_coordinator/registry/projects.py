@@ -11,7 +11,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.files.projects import LearnerFiles, job_learner_files, job_projects
 from fog_common.wire.serving.deployment import StoredFile
-from fog_coordinator.files.holdings import Holdings
+from fog_coordinator.files.stored_files import Holdings
 from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.state.jobs.job_table import JobTable
 from fog_learning.job.base_weights import pinned_base

@@ -14,13 +14,13 @@ from fog_common.wire.api.models import ModelVersion, Provenance, files_of
 from fog_common.wire.api.requests import PushModel, RemoveModel
 from fog_common.wire.serving.deployment import Export, StoredFile
 from fog_common.wire.text import printable
-from fog_coordinator.files.holdings import Holdings
-from fog_coordinator.registry.check_queue import CheckOutcome
+from fog_coordinator.files.stored_files import Holdings
+from fog_coordinator.registry.export_queue import CheckOutcome
 from fog_coordinator.registry.lineage import inherited_account
 from fog_coordinator.registry.model_card import card
 from fog_coordinator.registry.registry import ModelRegistry, check_of, needs_torch
-from fog_coordinator.registry.results import ResultFiles
-from fog_coordinator.registry.uses import model_uses
+from fog_coordinator.registry.result_files import ResultFiles
+from fog_coordinator.registry.version_uses import model_uses
 from fog_coordinator.security.audit import Audit
 from fog_coordinator.security.operators import Operators
 from fog_coordinator.state.effects import EffectQueue

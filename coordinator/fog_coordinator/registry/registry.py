@@ -14,8 +14,8 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import LATEST, ModelVersion, split_reference
 from fog_common.wire.serving.deployment import Export, Precision
-from fog_coordinator.registry.check_queue import CheckQueue
-from fog_coordinator.registry.records import VersionRecord, loaded_records, record_row
+from fog_coordinator.registry.export_queue import CheckQueue
+from fog_coordinator.registry.version_records import VersionRecord, loaded_records, record_row
 from fog_coordinator.state.effects import CheckModel, EffectQueue, Tables
 from fog_learning.models import MODELS, needs_node
 

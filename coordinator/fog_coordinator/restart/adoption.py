@@ -36,7 +36,7 @@ from fog_coordinator.planning.free_tasks import free_tasks
 from fog_coordinator.preflight.consistency import agree
 from fog_coordinator.preflight.vocabulary import note_layout
 from fog_coordinator.registry.lineage import inherited_account
-from fog_coordinator.serving.adopted import adopt_cuts, adopted_serving
+from fog_coordinator.restart.serving_adoption import adopt_cuts, adopted_serving
 from fog_coordinator.serving.members import add_seat, drop_seats
 from fog_coordinator.serving.segment_nodes import restore_rooms
 from fog_coordinator.serving.versions import cutting_of, restore_scales

@@ -20,14 +20,14 @@ from fog_coordinator.api import job_commands, job_status
 from fog_coordinator.api.models import check_owner
 from fog_coordinator.api.rollouts import start_rollout
 from fog_coordinator.core import Core
-from fog_coordinator.placement import simple
+from fog_coordinator.placement import node_selection
 from fog_coordinator.registry.registry import NoExport, needs_torch
 from fog_coordinator.retraining.labels import FleetLabels, is_due
 from fog_coordinator.serving.rollout_candidate import check_label_gate
 from fog_coordinator.serving.rollout_controller import NODES_PER_S
 from fog_coordinator.serving.rollout_text import rollout_advice, rollout_line
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.node_lists import cut
+from fog_coordinator.state.problem_texts import cut
 from fog_coordinator.state.retraining import Loop
 from fog_coordinator.state.serving.rollout import Rollout
 from fog_learning.job.export_job import export_file
@@ -107,7 +107,11 @@ def _watch(core: Core, now: float, loop: Loop) -> str:
 def _trainers(core: Core, file: LoopFile, labels: FleetLabels) -> list[str]:
     """Nodes without labels take part with their old rows, so that the model keeps what it knows of them."""
     nodes, captures = msgspec.convert(file.job.get("nodes", {}), Nodes), labels.captures
-    names = [*captures] if nodes.select == Nodes().select else [node.node for node in simple.matching(nodes, core.registry) if node.node in captures]
+    names = (
+        [*captures]
+        if nodes.select == Nodes().select
+        else [node.node for node in node_selection.matching(nodes, core.registry) if node.node in captures]
+    )
     labelled = [name for name in names if captures[name].labelled > captures[name].held_out]
     return names if labelled and file.old_rows else labelled
 

@@ -13,7 +13,7 @@ from fog_common.errors import FogError, Refused
 from fog_common.wire.api.states import FAILED, PREPARING, QUEUED, RUNNING, WAITING
 from fog_common.wire.text import listed
 from fog_coordinator.fleet.fleet_state import FleetState
-from fog_coordinator.placement import simple
+from fog_coordinator.placement import node_selection
 from fog_coordinator.placement.eligible import is_there
 from fog_coordinator.preflight.readiness import lacking
 from fog_coordinator.registry.registry import ModelRegistry
@@ -21,8 +21,8 @@ from fog_coordinator.serving.members import first_seats
 from fog_coordinator.serving.versions import cutting_of, served_version
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobTable
-from fog_coordinator.state.node_lists import cut
 from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.problem_texts import cut
 from fog_coordinator.state.serving.served import Serving
 from fog_learning.job.registry_model import registered_model
 from fog_learning.job.sections import JobFile
@@ -36,11 +36,11 @@ def check_service(file: JobFile, book: JobTable, models: ModelRegistry, registry
         raise Refused(f"job {other.job.id} serves {version.name} already; {ways}")
     if version.card is not None and version.card.scale == "per_node":
         known = sorted(version.card.scales)
-        selected = {*file.nodes.select.names, *(node.node for node in simple.matching(file.nodes, registry))}
+        selected = {*file.nodes.select.names, *(node.node for node in node_selection.matching(file.nodes, registry))}
         if selected.isdisjoint(known):
             raise Refused(
                 f"{version.ref} was trained with data.scale: per_node, and has the input scaling of {listed(known) or 'no node'} only; none "
-                f"of these is {simple.described(file.nodes)}"
+                f"of these is {node_selection.described(file.nodes)}"
             )
     return _serving(file, models, start=False)
 

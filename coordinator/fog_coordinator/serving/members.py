@@ -11,15 +11,15 @@ from collections.abc import Collection, Iterable, Sequence
 from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.text import listed
 from fog_coordinator.fleet.fleet_state import FleetState
-from fog_coordinator.placement import simple
+from fog_coordinator.placement import node_selection
 from fog_coordinator.placement.eligible import Refusal, TaskNeeds, note_refusal, refusals, refused
-from fog_coordinator.serving.memory import fitted_batch
+from fog_coordinator.serving.batch_memory import fitted_batch
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import Entry
-from fog_coordinator.state.node_lists import merged
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.problem_texts import merged
 from fog_coordinator.state.serving.served import NodeMemory
 from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
@@ -32,7 +32,7 @@ def applicants(job: Job, file: JobFile, method: Method, nodes: Iterable[Node], j
         need = job.serving_bytes(memory=_memory_for(job, node, jobs))
         return refusals(node, TaskNeeds(method.root, "slot", need, promised=_promised(node, jobs)), job, {})
 
-    return [(node, against(node)) for node in simple.matching(file.nodes, nodes) if not job.seating.on(node.node)]
+    return [(node, against(node)) for node in node_selection.matching(file.nodes, nodes) if not job.seating.on(node.node)]
 
 
 def first_seats(job: Job, file: JobFile, method: Method, registry: Registry, jobs: Sequence[Job]) -> str:
@@ -42,13 +42,13 @@ def first_seats(job: Job, file: JobFile, method: Method, registry: Registry, job
     for node in [node for node, reasons in nodes if not reasons][: file.nodes.count]:
         _seat(job, node, method, jobs)
     reasons = merged((node.node, reason.text) for node, reasons in nodes for reason in reasons)
-    return "" if job.seats else "; ".join(reasons) or f"no node is known that is {simple.described(file.nodes)}"
+    return "" if job.seats else "; ".join(reasons) or f"no node is known that is {node_selection.described(file.nodes)}"
 
 
 def review(now: float, entry: Entry, nodes: Iterable[Node], fleet_state: FleetState) -> None:
     """Seat those of these nodes that may join, and let go those that the job may not use any more; all in one view."""
     job, file, registry = entry.job, entry.file, fleet_state.registry
-    members = [node for node in simple.matching(file.nodes, filter(None, map(registry.get, job.roster))) if not node.shut]
+    members = [node for node in node_selection.matching(file.nodes, filter(None, map(registry.get, job.roster))) if not node.shut]
     gone = set(job.roster) - {node.node for node in members}
     if job.adopted:  # a node may run the job already, and keeps its task then
         nodes = [node for node in nodes if not node.held and job.id not in fleet_state.desk.untouched(node)]

@@ -16,8 +16,8 @@ from fog_coordinator.placement.eligible import is_there, unfit_for
 from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.serving.versions import served_version
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.node_lists import merged
 from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.problem_texts import merged
 from fog_coordinator.state.serving.served import ServedVersion, Serving
 from fog_learning.serving.inference.checks import why_no_labels
 

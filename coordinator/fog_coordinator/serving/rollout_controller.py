@@ -17,14 +17,14 @@ from fog_common.wire.api.states import RUNNING
 from fog_common.wire.text import listed
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.placement.eligible import UNHEARD, absent
-from fog_coordinator.serving.memory import corrected
+from fog_coordinator.serving.batch_memory import corrected
 from fog_coordinator.serving.rollout_candidate import checked_candidate
 from fog_coordinator.serving.rollout_text import rollout_line
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.serving_reports import failed_behind, failed_versions, serving_state
 from fog_coordinator.state.jobs.worker_reports import REFUSED, worker_of
-from fog_coordinator.state.node_lists import cut, merged
 from fog_coordinator.state.nodes.node import STOPPED, Node
+from fog_coordinator.state.problem_texts import cut, merged
 from fog_coordinator.state.serving.rollout import CRASHES, NodeReport, Rollout
 from fog_coordinator.state.serving.served import Serving
 

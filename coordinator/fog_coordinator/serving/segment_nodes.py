@@ -15,13 +15,13 @@ from typing import Final
 from fog_common.ids import TIERS
 from fog_common.wire.data.consent import Sharer, request_refusal
 from fog_common.wire.types import LARGEST
-from fog_coordinator.placement import simple
+from fog_coordinator.placement import node_selection
 from fog_coordinator.placement.eligible import TaskNeeds, admits, barred, described, is_there, refusals, where_of
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.node_lists import merged
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.problem_texts import merged
 from fog_learning.core.costs.demands import SERVING_BYTES
 from fog_learning.core.method import Method
 from fog_learning.job.node_profile import Place
@@ -56,7 +56,7 @@ class HelperPool:
         self._role = next(role.name for role in method.roles if role.bound == "free")
         self._where = where = where_of(file, self._role) or Where()
         self._named = bool(where.tier or where.site or where.names or where.labels)
-        self.entries = {node.node for node in simple.matching(file.nodes, registry)}.union(job.roster)
+        self.entries = {node.node for node in node_selection.matching(file.nodes, registry)}.union(job.roster)
         """Nodes that the job selects."""
         self._nodes: dict[tuple[str, str], list[Node]] = {}
         """By (tier, site); the site is '' for nodes that help any."""

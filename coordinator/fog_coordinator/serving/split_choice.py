@@ -22,9 +22,9 @@ from fog_coordinator.serving.segment_nodes import HelperPool, room_on
 from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.serving_reports import failed_versions, serving_state
-from fog_coordinator.state.node_lists import merged
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import Registry
+from fog_coordinator.state.problem_texts import merged
 from fog_coordinator.state.serving.served import ServedVersion
 from fog_coordinator.state.serving.splits import MOST_OLDER, CutChoice, EntryCuts, HelperFailure
 from fog_learning.job.node_profile import Place

@@ -169,7 +169,7 @@ def migrate(
 
     Exit codes: 0 ok, 2 bad configuration, 4 the coordinator is running or the database is not empty.
     """
-    from fog_coordinator.shell import migrate as migrating
+    from fog_coordinator.shell import migrate_to_postgresql as migrating
     from fog_coordinator.shell.journal import JOURNAL_FILE
 
     settings, _, folder = _installed(config, state, debug)
@@ -184,7 +184,7 @@ def migrate(
 
 def serve(config: CoordinatorConfig, questions: Sequence[str] = ()) -> int:
     """The service, until SIGTERM. questions: what the configuration's file leaves open, for the log."""
-    from fog_coordinator.shell.process import Process
+    from fog_coordinator.shell.leadership import Process
 
     log_to_stderr(config.log_level, "coordinator")
     for text in questions:
@@ -251,7 +251,7 @@ def _checked_rows(config: CoordinatorConfig, folder: Path) -> dict[str, int]:
     """The journal's rows by table. ConfigError if it or the store cannot be used."""
     from fog_coordinator.shell.database import is_postgresql
     from fog_coordinator.shell.journal import count_rows
-    from fog_coordinator.shell.process import open_journal
+    from fog_coordinator.shell.leadership import open_journal
 
     if config.store is not None:
         store = open_store(config.store, config.fleet)

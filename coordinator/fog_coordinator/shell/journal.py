@@ -18,8 +18,8 @@ from fog_common.errors import ConfigError, FogError
 from fog_common.system.disk_full import is_full
 from fog_common.system.redaction import redacted
 from fog_common.urls import without_password
-from fog_coordinator.registry.records import VERSION_COPIES, VERSION_ROWS
-from fog_coordinator.restart import migrations
+from fog_coordinator.registry.version_records import VERSION_COPIES, VERSION_ROWS
+from fog_coordinator.restart import journal_migrations
 from fog_coordinator.shell.database import UNUSABLE, create_engine, reason, unusable
 from fog_coordinator.shell.lease import RENEW_S, Lease
 from fog_coordinator.shell.version_copies import VersionCopies
@@ -222,7 +222,7 @@ class Journal:
             self._read_meta(connection)
             _metadata.create_all(connection)
             if self._version < FORMAT:  # versions 1 and 2 both wrote the mark 1
-                _write(connection, migrations.converted(_load(connection)))
+                _write(connection, journal_migrations.converted(_load(connection)))
             _set(connection, "format", str(FORMAT))
             _set(connection, "boots", str(self.boots))
             _set(connection, "term", str(self.term))

@@ -23,8 +23,8 @@ from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import files_of
 from fog_common.wire.serving.deployment import Export
 from fog_common.wire.text import printable
-from fog_coordinator.registry.check_queue import CheckOutcome
-from fog_coordinator.registry.results import MAX_DESCRIPTION_BYTES
+from fog_coordinator.registry.export_queue import CheckOutcome
+from fog_coordinator.registry.result_files import MAX_DESCRIPTION_BYTES
 from fog_coordinator.shell.shared_files import SharedFiles
 from fog_coordinator.state.effects import CheckModel
 

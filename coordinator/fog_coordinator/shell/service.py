@@ -22,18 +22,18 @@ from fog_common.wire import topics
 from fog_common.wire.clocks import utc
 from fog_coordinator.api.prometheus import Exporter
 from fog_coordinator.core import Core
-from fog_coordinator.registry.check_queue import CheckOutcome
+from fog_coordinator.messaging.exchange import Accept, Effect, Exchange, Store, Turned, Unsent, filters
+from fog_coordinator.messaging.read_only import ReadOnlyExchange
+from fog_coordinator.messaging.result_intake import Came
+from fog_coordinator.registry.export_queue import CheckOutcome
 from fog_coordinator.registry.model_card import card
-from fog_coordinator.routing.exchange import Accept, Effect, Exchange, Store, Turned, Unsent, filters
-from fog_coordinator.routing.read_only import ReadOnlyExchange
-from fog_coordinator.routing.result_intake import Came
 from fog_coordinator.security.user_directories import RESPONSES, UserListing
-from fog_coordinator.shell.faults import Blame
+from fog_coordinator.shell.internal_errors import Blame
 from fog_coordinator.shell.journal import Journal, JournalError
 from fog_coordinator.shell.lease import LeaseLost
 from fog_coordinator.shell.metrics_page import Look, LookAsked
 from fog_coordinator.shell.rabbitmq import RabbitMQUsers
-from fog_coordinator.shell.results import Results
+from fog_coordinator.shell.result_folder import Results
 from fog_coordinator.shell.shared_files import Synced
 from fog_coordinator.state.disk_status import Storage
 from fog_coordinator.state.effects import (
@@ -49,7 +49,7 @@ from fog_coordinator.state.effects import (
     TellBroker,
     one_transaction,
 )
-from fog_coordinator.state.term import Term
+from fog_coordinator.state.leader_term import Term
 
 log = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from fog_common.system.durable_files import write_durably
-from fog_coordinator.registry.records import VERSION_ROWS
+from fog_coordinator.registry.version_records import VERSION_ROWS
 from fog_coordinator.state.effects import Row
 
 log = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ class Storage:
     problem: str = ""
     """What cannot be stored, where, and what to do; '' if all is well."""
     writable: bool = True
-    """False: the journal takes nothing, so the core decides nothing (fog_coordinator.routing.read_only)."""
+    """False: the journal takes nothing, so the core decides nothing (fog_coordinator.messaging.read_only)."""
     readable: bool = True
     """False: the core has not got the journal's rows, and knows no job."""
 

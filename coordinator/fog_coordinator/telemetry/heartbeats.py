@@ -21,10 +21,10 @@ from fog_coordinator.state.jobs.job_table import Entry
 from fog_coordinator.state.jobs.job_warnings import record_warnings
 from fog_coordinator.state.jobs.privacy_spent import note_noise
 from fog_coordinator.state.jobs.worker_reports import READY, finite_rounds, note_saves, possible
-from fog_coordinator.state.node_lists import cut, with_nodes
 from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.problem_texts import cut, with_nodes
 from fog_coordinator.telemetry.energy import forget_readings, share_energy
-from fog_coordinator.telemetry.idle_nodes import judge, note_end, note_faults
+from fog_coordinator.telemetry.missing_updates import judge, note_end, note_faults
 
 MAX_CRASHES: Final = 5
 """Ends of a worker before it is ready that fail its job."""

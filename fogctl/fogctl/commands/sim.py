@@ -240,7 +240,7 @@ def _simulate(
 
 def _tree_lines(world: Simulation, job: str) -> list[str]:
     """The last changes of an automatic tree, and the tree at the end."""
-    from fog_coordinator.jobs.regrouping import NEW_TREE
+    from fog_coordinator.jobs.tree_changes import NEW_TREE
     from fog_coordinator.placement.auto_tree import explain_tree
 
     assert world.coordinator.core is not None

@@ -18,7 +18,7 @@ from fog_common.wire.api.requests import SubmitJob
 from fog_common.wire.files.projects import job_learner_files
 from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.core import Core
-from fog_coordinator.files.holdings import SWEEP_S
+from fog_coordinator.files.stored_files import SWEEP_S
 from fog_coordinator.jobs.version_pinning import pin
 from fog_learning.core.arrays import Arrays
 from fog_learning.job.base_weights import with_local_weights

@@ -15,8 +15,8 @@ from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.control.messages import Request
 from fog_common.wire.data.inputs import Scale
 from fog_common.wire.serving.deployment import ServedColumn, TensorSpec
+from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.registry.registry import NoExport
-from fog_coordinator.routing import requests
 from fog_coordinator.security.operators import Operators
 from fog_learning.serving.inference.session import ModelSession
 from fog_sim.faults import Kind
@@ -243,7 +243,7 @@ def test_only_owner_and_admins_may_and_a_repeated_request_does_nothing():
     start = Request("once", "rollout.start", {"job": "s", "model": world.add_model(b"standin:broken")})
 
     def code(user: str, request: Request) -> int:
-        requests.answer(world.core, world.kernel.now, user, "x", request)
+        request_dispatch.answer(world.core, world.kernel.now, user, "x", request)
         world.wait(1.5)
         return world.coordinator.replies.pop("x").exit_code
 

@@ -14,7 +14,7 @@ from fog_common.errors import ConfigError, FogError, OpError
 from fog_common.wire.api.requests import ReadJob
 from fog_coordinator.state.jobs.history import LOG_LINES, Log
 from fog_coordinator.state.jobs.job_table import TOGETHER_S, Quotes
-from fog_coordinator.state.node_lists import mistakes
+from fog_coordinator.state.problem_texts import mistakes
 from fog_sim.costs import nominal_costs
 from fog_sim.standins.integers import StandinBackend
 from fogctl.show.output import Output

@@ -22,7 +22,7 @@ from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Announce, Profile, Reply, Request
 from fog_common.wire.security.signatures import CoordinatorStamp
 from fog_coordinator.core import Core
-from fog_coordinator.routing.exchange import Exchange
+from fog_coordinator.messaging.exchange import Exchange
 from fog_coordinator.security.signed_requests import FRESH_S, KEPT_S
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Answer

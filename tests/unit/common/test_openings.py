@@ -17,7 +17,7 @@ from fog_agent.daemon.service import Daemon
 from fog_agent.shared import config as agent
 from fog_coordinator.shell import app as coordinator_app
 from fog_coordinator.shell import config as coordinator
-from fog_coordinator.shell import process
+from fog_coordinator.shell import leadership
 
 
 def written(folder: Path, text: str) -> Path:
@@ -101,8 +101,8 @@ def test_a_coordinator_warns_and_its_check_asks(
     path = written(tmp_path, text)
     question = f"{path}:2: {key}: this key has no value"
     assert coordinator_app._run(["check", "--config", str(path)]) == 2 and question in capsys.readouterr().err
-    monkeypatch.setattr(process.Service, "run", lambda service: 0)
-    monkeypatch.setattr(process.Scrapes, "serve", lambda *arguments: io.StringIO())
+    monkeypatch.setattr(leadership.Service, "run", lambda service: 0)
+    monkeypatch.setattr(leadership.Scrapes, "serve", lambda *arguments: io.StringIO())
     for name in ("log_to_stderr", "stop_on_signals"):
         monkeypatch.setattr(coordinator_app, name, lambda *arguments: None)
     with caplog.at_level(logging.WARNING):

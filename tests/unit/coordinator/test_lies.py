@@ -18,7 +18,7 @@ from fog_common.wire.control.preflight_findings import ClassSet
 from fog_common.wire.types import LARGEST
 from fog_coordinator.core import Core
 from fog_coordinator.restart import adoption
-from fog_coordinator.restart.quarantine import READERS, readable
+from fog_coordinator.restart.unreadable_rows import READERS, readable
 from fog_coordinator.state.counters import MAX_SUMS, Tally, decode_tally
 from fog_coordinator.state.effects import JournalRecord
 from fog_coordinator.state.jobs.job import Job

@@ -8,7 +8,7 @@ from fog_common.compat.version import VERSION
 from fog_common.wire.control.messages import Announce, Profile, Request
 from fog_common.wire.versions import OLDEST_PEER, is_before
 from fog_coordinator.core import Core
-from fog_coordinator.routing import requests
+from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.state.effects import Answer, Tell
 from support.releases import last_release
 
@@ -16,7 +16,7 @@ JOB = {"name": "toy", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "n
 
 
 def asked(core: Core, verb: str, **arguments: object) -> str:
-    requests.answer(core, 1.0, "ada", "s", Request(verb, verb, arguments))
+    request_dispatch.answer(core, 1.0, "ada", "s", Request(verb, verb, arguments))
     effects = core.take()
     assert not any(effect.message.jobs for effect in effects if isinstance(effect, Tell))
     return str(next(effect.reply for effect in effects if isinstance(effect, Answer)))

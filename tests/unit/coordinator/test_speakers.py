@@ -22,7 +22,7 @@ from fog_common.wire.data.data_stats import StatsAnswer, StatsAsk, StatsQuery
 from fog_common.wire.files.chunks import PieceMessage
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest, Renewal
 from fog_coordinator.core import Core
-from fog_coordinator.routing.exchange import Exchange
+from fog_coordinator.messaging.exchange import Exchange
 from support.agent_core import fresh
 from support.paths import ROOT
 

@@ -13,7 +13,7 @@ from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.control.slots import Slots
 from fog_common.wire.types import Finite, Whole
 from fog_coordinator.state.effects import Row
-from fog_coordinator.state.node_lists import cut
+from fog_coordinator.state.problem_texts import cut
 from fog_learning.core.evaluation_sums import OWN, credible
 from fog_learning.core.source_contributions import ADDS, GAIN, POOLED, SHARE, by_slot, without_parts
 

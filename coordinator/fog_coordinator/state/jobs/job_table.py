@@ -21,7 +21,7 @@ from fog_coordinator.state.jobs.assignments import Seat
 from fog_coordinator.state.jobs.history import History, Log
 from fog_coordinator.state.jobs.job import Job, decode_job
 from fog_coordinator.state.jobs.usage import RoundUsage
-from fog_coordinator.state.node_lists import Alike, cut
+from fog_coordinator.state.problem_texts import Alike, cut
 from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from fog_common.wire.text import gist, printable
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.node_lists import mistakes
+from fog_coordinator.state.problem_texts import mistakes
 
 MAX_LENGTH: Final = 1000
 MAX_PER_NODE: Final = 8

@@ -17,8 +17,8 @@ from fog_common.wire.versions import mismatch
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import Row
 from fog_coordinator.state.nodes.node import REVOKED, STOPPED, Node, decode_node
+from fog_coordinator.state.nodes.operator_records import Records
 from fog_coordinator.state.nodes.plausibility import plausible
-from fog_coordinator.state.nodes.records import Records
 
 MOST_NONCES: Final = 8
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from fog_common.energy.hardware import LTE, WIFI
 from fog_common.wire.facts import Link, NodeFacts
-from fog_coordinator.planning.cost import value
+from fog_coordinator.planning.training_cost import value
 from fog_coordinator.planning.tree_cost import TreeCosts, round_work
 from fog_coordinator.planning.tree_search import TreeSearch
 from fog_lab.papers.base import ExperimentSettings, Outcome, held, interval, seeded_row

@@ -14,10 +14,10 @@ from fog_common.runtime.effects import Result
 from fog_common.runtime.machine import Blob
 from fog_common.wire.api.requests import ListModels, ReadModel
 from fog_common.wire.serving.deployment import Export
-from fog_coordinator.files.holdings import SWEEP_S
-from fog_coordinator.registry.check_queue import RETRY_S, CheckOutcome
+from fog_coordinator.files.stored_files import SWEEP_S
+from fog_coordinator.registry.export_queue import RETRY_S, CheckOutcome
 from fog_coordinator.registry.registrar import ADOPTION_S
-from fog_coordinator.registry.results import ResultFiles, result_files
+from fog_coordinator.registry.result_files import ResultFiles, result_files
 from fog_coordinator.security.operators import Operators
 from fog_coordinator.state.effects import Row
 from fog_learning.core.registry import METHODS

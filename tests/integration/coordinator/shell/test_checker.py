@@ -13,7 +13,7 @@ import pytest
 
 from fog_common.files.folder import FileFolder
 from fog_common.files.store import load_file
-from fog_coordinator.registry.check_queue import CheckOutcome
+from fog_coordinator.registry.export_queue import CheckOutcome
 from fog_coordinator.shell.model_checker import Checker
 from fog_coordinator.state.effects import CheckModel
 from support.exported import small_export, small_result

@@ -61,7 +61,7 @@ from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Reply
 from fog_common.wire.data.data_stats import StatsAsk
 from fog_common.wire.files.modules import ShippedModule
-from fog_coordinator.routing import requests
+from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.state.effects import Answer
 from support.loops import LOOP, LoopWorld
 from support.reports import MeasuringNode
@@ -130,7 +130,7 @@ def world() -> World:
 
 
 def test_every_verb_is_asked_here() -> None:
-    with_a_ca = {"node.enroll", "node.revoke", "broker.crl"}  # tests/unit/coordinator/security/test_enrolment.py asks them over the wire
+    with_a_ca = {"node.enroll", "node.revoke", "broker.crl"}  # tests/unit/coordinator/fleet/test_enrolment.py asks them over the wire
     assert {question.verb for question in (*ASKED, *ROLLOUTS, *LOOPS)} == set(QUESTIONS) - with_a_ca
 
 
@@ -164,7 +164,7 @@ def over_the_wire(world: World, question: Question[Any]) -> None:
             world.run(1.0)
         assert world.status()["state"] in ENDED
     assert world.core is not None
-    requests.answer(world.core, world.now, "operator", "s", messages.Request("r", question.verb, msgspec.to_builtins(question)))
+    request_dispatch.answer(world.core, world.now, "operator", "s", messages.Request("r", question.verb, msgspec.to_builtins(question)))
     world.perform()
     reply = next(effect.reply for effect in reversed(world.effects) if isinstance(effect, Answer))
     assert not reply.exit_code, f"{question.verb}: {reply.error}"

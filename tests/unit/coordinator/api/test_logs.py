@@ -9,7 +9,7 @@ import pytest
 from fog_common.wire.api.requests import ReadLog
 from fog_common.wire.control.logs import LogCursor, LogPiece, LogQuery
 from fog_common.wire.control.messages import Reply, Request
-from fog_coordinator.routing import requests
+from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.state.effects import Answer, Tell
 from fog_coordinator.telemetry.log_relay import ABANDONED_S, MOST_OPEN, QUERIES_PER_S
 from support.running_jobs import running
@@ -17,7 +17,7 @@ from support.stand_ins import World
 
 
 def ask(world: World, user: str = "operator", **arguments: Any) -> tuple[Reply, list[LogQuery]]:
-    requests.answer(world.core, world.now, user, "s", Request("r", "job.worker_log", {"job": "digits", "node": "pi-1", **arguments}))
+    request_dispatch.answer(world.core, world.now, user, "s", Request("r", "job.worker_log", {"job": "digits", "node": "pi-1", **arguments}))
     effects = world.core.take()
     (reply,) = (effect.reply for effect in effects if isinstance(effect, Answer))
     return reply, [effect.message for effect in effects if isinstance(effect, Tell) and isinstance(effect.message, LogQuery)]

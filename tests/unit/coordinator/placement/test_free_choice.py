@@ -15,12 +15,12 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.states import ONLINE
 from fog_common.wire.control.messages import Profile
-from fog_coordinator.placement.choice import spread
-from fog_coordinator.placement.simple import rank
-from fog_coordinator.planning.cost import step_cost, value
+from fog_coordinator.placement.by_cost import spread
+from fog_coordinator.placement.node_selection import rank
 from fog_coordinator.planning.free_tasks import MOST_ASSIGNMENTS, FreeTask, free_tasks
 from fog_coordinator.planning.greedy import greedy, room_for_all
 from fog_coordinator.planning.planner import Plan, Planned, plans, ways
+from fog_coordinator.planning.training_cost import step_cost, value
 from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.costs.demands import WORKER_BYTES, Demands, Phase
 from fog_learning.core.method import Method, Role

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from fog_coordinator.planning import planner
 from fog_coordinator.planning import planner as shortlist
-from fog_coordinator.planning.cost import step_cost, value
 from fog_coordinator.planning.planner import plans
+from fog_coordinator.planning.training_cost import step_cost, value
 from fog_learning.core.costs.demands import WORKER_BYTES, Demands
 from fog_learning.core.registry import METHODS
 from fog_learning.job.node_profile import Place

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fog_coordinator.planning.chain import Segment, Way, best_chains
+from fog_coordinator.planning.chain_search import Segment, Way, best_chains
 from fog_coordinator.planning.greedy import greedy
 from fog_coordinator.planning.hysteresis import Hysteresis
 from support.few import draws

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fog_common.wire.facts import Link
-from fog_coordinator.planning.cost import CHUNK_BYTES, links_of, messaging_s, shared_ends, step_cost, transfer_s
+from fog_coordinator.planning.training_cost import CHUNK_BYTES, links_of, messaging_s, shared_ends, step_cost, transfer_s
 from fog_learning.core.costs.demands import Demands, Phase
 from fog_learning.job.node_profile import USUAL_MESSAGE_S, Place
 from support.places import altered, place

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_coordinator.planning.cost import value
 from fog_coordinator.planning.planner import Plan, plans, shortlist
+from fog_coordinator.planning.training_cost import value
 from fog_learning.core.registry import METHODS
 from fog_learning.job.objectives import OBJECTIVES, Cost, Objective, Prices
 from fog_learning.job.sections import Placing

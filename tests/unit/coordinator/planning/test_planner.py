@@ -8,8 +8,8 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_coordinator.planning import planner
-from fog_coordinator.planning.cost import step_cost, value
 from fog_coordinator.planning.planner import plans
+from fog_coordinator.planning.training_cost import step_cost, value
 from fog_learning.core.costs.demands import Demands, Phase
 from fog_learning.core.registry import METHODS
 from fog_learning.job.node_profile import USUAL_MESSAGE_S, Place

@@ -16,9 +16,9 @@ from fog_common.wire.control.messages import Announce, Control, Heartbeat, Profi
 from fog_coordinator.core import Core
 from fog_coordinator.jobs.reconcile import Settling
 from fog_coordinator.security.refused_senders import FAULTS, QUARANTINE_S
-from fog_coordinator.shell.faults import LINES, MOST_FAULTS
+from fog_coordinator.shell.internal_errors import LINES, MOST_FAULTS
 from fog_coordinator.shell.journal import Journal
-from fog_coordinator.shell.results import Results
+from fog_coordinator.shell.result_folder import Results
 from fog_coordinator.shell.service import Item, Service
 from fog_coordinator.state.effects import Row, Tables
 from fog_coordinator.state.jobs.job import Job

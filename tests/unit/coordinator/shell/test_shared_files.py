@@ -8,7 +8,7 @@ import pytest
 from fog_common.files.store import load_file
 from fog_coordinator.shell import shared_files
 from fog_coordinator.shell.object_store import FolderStore
-from fog_coordinator.shell.results import Results
+from fog_coordinator.shell.result_folder import Results
 from fog_coordinator.shell.shared_files import SharedFiles
 
 

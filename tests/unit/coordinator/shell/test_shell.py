@@ -26,7 +26,7 @@ from fog_coordinator.shell import app
 from fog_coordinator.shell.config import CoordinatorConfig, load_config, state_dir
 from fog_coordinator.shell.journal import Journal
 from fog_coordinator.shell.metrics_page import Scrapes
-from fog_coordinator.shell.results import Results
+from fog_coordinator.shell.result_folder import Results
 from fog_coordinator.shell.service import Clock, Item, Service, incarnation
 from fog_coordinator.state.effects import Tables
 
@@ -135,7 +135,7 @@ def test_a_wrong_command_line_is_one_line_and_exit_2(command: Callable[..., Done
 
 
 def test_a_fault_of_ours_is_one_line_without_debug(command: Callable[..., Done], monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
-    monkeypatch.setattr("fog_coordinator.shell.process.open_journal", lambda *_: {}["nothing"])
+    monkeypatch.setattr("fog_coordinator.shell.leadership.open_journal", lambda *_: {}["nothing"])
     done = command("check", "--state-dir", str(tmp_path))
     assert (done.exit_code, len(done.err.strip().splitlines())) == (1, 1)
     assert "KeyError" in done.err

@@ -11,10 +11,10 @@ from fog_common.files.folder import FileFolder
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.control.messages import Request
 from fog_coordinator.core import Core
+from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.registry.registry import MOST_REMOVED
-from fog_coordinator.routing import requests
 from fog_coordinator.shell.journal import Journal
-from fog_coordinator.shell.results import Results
+from fog_coordinator.shell.result_folder import Results
 from fog_coordinator.state.effects import EraseFiles, JournalRecord, Row
 
 YEAR_S = 3e7
@@ -89,7 +89,7 @@ def test_no_file_goes_while_a_record_cannot_be_read(tmp_path: Path):
         life.models.resolve("m")
     assert (life.add(b"2").number, life.end()) == (2, {b"1", b"2"})
     life = Lifetime(tmp_path)
-    requests.answer(life.core, 0.0, "ada", "s", Request("r", "model.rm", {"model": "m:1"}))
+    request_dispatch.answer(life.core, 0.0, "ada", "s", Request("r", "model.rm", {"model": "m:1"}))
     assert life.end() == {b"2"}
 
 

@@ -19,7 +19,7 @@ from fog_common.wire.control.messages import Announce, Desired, DesiredJob, Iden
 from fog_common.wire.control.retained_jobs import MOST_ENDS, HeldJob, JobEnd, Pause
 from fog_common.wire.security.job_key import KeyGrant
 from fog_common.wire.serving.deployment import Deployment, Export, Release
-from fog_coordinator.jobs.revoking import LAST_WORD
+from fog_coordinator.jobs.node_revocation import LAST_WORD
 from support.agent_core import COORDINATOR, desired, fresh, heartbeat, kinds, wanted
 from support.serving import SIGNATURE
 

@@ -16,7 +16,7 @@ from fog_common.runtime.checkpoints.closed_rounds import PAGE, ClosedRounds
 from fog_common.runtime.machine import RoundRecord
 from fog_common.runtime.replicas.deltas import copy_of
 from fog_common.transfer.blobs import MemoryBlobs
-from fog_coordinator.planning.cost import buffer_period, sampled_period
+from fog_coordinator.planning.training_cost import buffer_period, sampled_period
 from fog_lab.campaigns.oracles.buffered import VALUES, BufferBook, CodedBufferBook, miscounted
 from fog_learning.compression.error_feedback import Residual
 from fog_learning.core.arrays import Arrays

@@ -21,10 +21,10 @@ from fog_common.wire.control.messages import Announce, Profile, Reply, Request
 from fog_common.wire.files import chunks
 from fog_common.wire.files.chunks import MOST_PIECE_BYTES, PieceQuery
 from fog_coordinator.core import Core
-from fog_coordinator.files.holdings import COPIES, COPY_EVERY_S, ORPHAN_S, UNCLAIMED_S, FileGrant, Holdings
+from fog_coordinator.files.stored_files import COPIES, COPY_EVERY_S, ORPHAN_S, UNCLAIMED_S, FileGrant, Holdings
 from fog_coordinator.files.uploads import MOST_AT_ONCE, MOST_FILE_BYTES, SESSION_S, FilePeer
-from fog_coordinator.routing import requests
-from fog_coordinator.routing.exchange import Exchange
+from fog_coordinator.messaging import request_dispatch
+from fog_coordinator.messaging.exchange import Exchange
 from fog_coordinator.state.effects import Answer, EffectQueue, EraseFiles
 
 CONTENT = random.Random(1).randbytes(5_000_000)
@@ -50,7 +50,7 @@ def fetched(holdings: Holdings, now: float = 0.0, payload_bytes: int = 0) -> Fil
 
 
 def asked(core: Core, user: str, verb: str, now: float = 0.0, **arguments: Any) -> Reply:
-    requests.answer(core, now, user, "s", Request("r", verb, {"digest": FILE.digest, "session": "s", **arguments}))
+    request_dispatch.answer(core, now, user, "s", Request("r", verb, {"digest": FILE.digest, "session": "s", **arguments}))
     return next(effect.reply for effect in core.take() if isinstance(effect, Answer))
 
 

@@ -36,7 +36,7 @@ from fog_common.wire.control.messages import (
 from fog_common.wire.files import chunks
 from fog_coordinator.core import Core
 from fog_coordinator.files.uploads import FilePeer
-from fog_coordinator.routing.exchange import BYTES_AT_ONCE, BYTES_PER_S, Accept, Exchange, Store, Turned, Unsent
+from fog_coordinator.messaging.exchange import BYTES_AT_ONCE, BYTES_PER_S, Accept, Exchange, Store, Turned, Unsent
 from fog_coordinator.state.effects import Answer, JournalRecord, Tell
 from support.stand_ins import StandIn, World
 

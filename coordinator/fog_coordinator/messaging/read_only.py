@@ -16,7 +16,7 @@ from fog_common.wire.control.messages import Announce, Control, Goodbye, Heartbe
 from fog_common.wire.data.data_stats import StatsQuery
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest
 from fog_coordinator.core import Core
-from fog_coordinator.routing.exchange import Effect, Exchange
+from fog_coordinator.messaging.exchange import Effect, Exchange
 from fog_coordinator.state.effects import Answer, ShareResult, Tell
 from fog_coordinator.state.nodes.unknown_nodes import Strangers
 

@@ -12,7 +12,7 @@ from fog_coordinator.shell.database import is_postgresql
 from fog_coordinator.shell.journal import JOURNAL_FILE, VERSIONS, copy_journal, count_rows
 from fog_coordinator.shell.lease import Lease
 from fog_coordinator.shell.object_store import is_digest, open_store, trouble
-from fog_coordinator.shell.results import Results
+from fog_coordinator.shell.result_folder import Results
 from fog_coordinator.shell.shared_files import SharedFiles
 
 

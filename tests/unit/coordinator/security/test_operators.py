@@ -8,7 +8,7 @@ import pytest
 
 from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.control.messages import Reply, Request
-from fog_coordinator.routing import requests
+from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.security import audit
 from fog_coordinator.security.audit import Audit
 from fog_coordinator.state.effects import EffectQueue
@@ -26,7 +26,7 @@ def world() -> World:
 
 def ask(world: World, user: str, verb: str, id: str = "", **arguments: Any) -> Reply:
     assert world.core is not None
-    requests.answer(world.core, world.now, user, "s1", Request(id or f"{user}-{verb}-{len(world.replies)}", verb, arguments))
+    request_dispatch.answer(world.core, world.now, user, "s1", Request(id or f"{user}-{verb}-{len(world.replies)}", verb, arguments))
     world.perform()
     return world.replies[-1]
 

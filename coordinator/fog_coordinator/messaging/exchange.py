@@ -26,14 +26,14 @@ from fog_common.wire.control.messages import Announce, Control, Desired, Goodbye
 from fog_common.wire.data.data_stats import StatsAnswer
 from fog_common.wire.security.enrolment import EnrolRequest
 from fog_coordinator.core import Core
-from fog_coordinator.files.holdings import NOT_NAMED
+from fog_coordinator.files.stored_files import NOT_NAMED
 from fog_coordinator.files.uploads import FilePeer
+from fog_coordinator.jobs.node_revocation import LAST_WORD
 from fog_coordinator.jobs.personalised_results import believed_models
-from fog_coordinator.jobs.revoking import LAST_WORD
-from fog_coordinator.registry.results import ResultFiles, result_files
+from fog_coordinator.messaging import request_dispatch
+from fog_coordinator.messaging.result_intake import Came, ResultIntake
+from fog_coordinator.registry.result_files import ResultFiles, result_files
 from fog_coordinator.retraining.controller import step_loops
-from fog_coordinator.routing import requests
-from fog_coordinator.routing.result_intake import Came, ResultIntake
 from fog_coordinator.security import user_directories
 from fog_coordinator.security.job_keys import key_holder
 from fog_coordinator.security.rate_limit import RateLimit
@@ -320,7 +320,7 @@ class Exchange:
                 core.answer(now, user, session, reply)
                 return
             self._asked = (user, session, message.id)
-            requests.answer(core, now, user, session, message)
+            request_dispatch.answer(core, now, user, session, message)
             self._asked = None
             return
         if (node := core.registry.get(route.sender)) is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fog_common.wire.control.messages import Reply, Request
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery
-from fog_coordinator.routing import requests
+from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.state.effects import Answer, Tell
 from fog_coordinator.telemetry.stats_relay import SILENT_S
 from support.running_jobs import running
@@ -12,7 +12,9 @@ from support.stand_ins import World
 
 
 def ask(world: World, user: str = "operator") -> tuple[Reply, list[StatsQuery]]:
-    requests.answer(world.core, world.now, user, "s", Request("r", "data.stats", {"node": "pi-1", "ask": {"ticket": "t1", "data": "machines"}}))
+    request_dispatch.answer(
+        world.core, world.now, user, "s", Request("r", "data.stats", {"node": "pi-1", "ask": {"ticket": "t1", "data": "machines"}})
+    )
     effects = world.core.take()
     (reply,) = (effect.reply for effect in effects if isinstance(effect, Answer))
     return reply, [effect.message for effect in effects if isinstance(effect, Tell) and isinstance(effect.message, StatsQuery)]

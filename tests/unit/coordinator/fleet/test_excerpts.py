@@ -13,8 +13,8 @@ from fog_common.runtime.machine import Peer
 from fog_common.runtime.placement_table import Table
 from fog_common.transfer.messages import Address
 from fog_common.wire.control.messages import Desired, Placement, encode
-from fog_coordinator.fleet.contacts import Contacts
 from fog_coordinator.fleet.table_excerpts import Excerpts
+from fog_coordinator.fleet.table_visibility import Contacts
 from fog_coordinator.state.effects import Tell
 from fog_learning.core.registry import method_of
 from fog_learning.validation.job_reader import job_from

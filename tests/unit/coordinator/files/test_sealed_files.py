@@ -20,7 +20,7 @@ from fog_common.identity.authority import Authority
 from fog_common.wire.files import chunks
 from fog_common.wire.files.chunks import PieceQuery
 from fog_common.wire.security.signatures import SealedParcel
-from fog_coordinator.files.holdings import FileGrant, Holdings
+from fog_coordinator.files.stored_files import FileGrant, Holdings
 from fog_coordinator.files.uploads import FilePeer
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import EffectQueue

@@ -16,7 +16,7 @@ from fog_coordinator.state.jobs.history import decode_line, decode_round
 from fog_coordinator.state.jobs.job import decode_job
 from fog_coordinator.state.jobs.usage import decode_usage
 from fog_coordinator.state.nodes.node import decode_node
-from fog_coordinator.state.nodes.records import decode_labels, decode_record
+from fog_coordinator.state.nodes.operator_records import decode_labels, decode_record
 from fog_coordinator.state.retraining import decode_loop
 
 READERS: Final[Mapping[str, Callable[[bytes], Any]]] = {

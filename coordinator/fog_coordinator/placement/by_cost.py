@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_coordinator.placement.eligible import described
-from fog_coordinator.placement.simple import rank
+from fog_coordinator.placement.node_selection import rank
 from fog_coordinator.planning import planner
 from fog_coordinator.planning.free_tasks import MOST_ASSIGNMENTS, FreeTask, worker_bytes
 from fog_coordinator.planning.greedy import room_for_all

@@ -65,7 +65,7 @@ from fog_common.wire.api.requests import (
 from fog_common.wire.api.states import CANCELLED, ENDED
 from fog_common.wire.control.messages import Reply, Request
 from fog_common.wire.serving.deployment import StoredFile
-from fog_coordinator.api import devices, job_commands, job_status, models, plans, revocations
+from fog_coordinator.api import devices, job_commands, job_status, models, node_commands, plans
 from fog_coordinator.api.job_results import job_result
 from fog_coordinator.api.job_status import named_job
 from fog_coordinator.api.logs import job_log, worker_log
@@ -249,19 +249,19 @@ def _body(core: Core, now: float, user: str, id: str, question: Question[Any]) -
         case ReadNode():
             return node_details(core, now, named_node(core, question.node))
         case DrainNode():
-            return revocations.drain(core, now, question)
+            return node_commands.drain(core, now, question)
         case SetNode():
-            return revocations.set_record(core, now, user, question)
+            return node_commands.set_record(core, now, user, question)
         case RemoveNode():
             if not core.audit.is_done(user, id, question.verb):
-                revocations.remove(core, now, question.node)
+                node_commands.remove(core, now, question.node)
             return NodeRemoved(node=question.node, admitted=not core.registry.records.lack(question.node))
         case EnrolNodes():
             return core.enrolments.enrol(now, core.callers.holder(user, id), question)
         case RevokeNode():
-            return revocations.revoke_node(core, now, user, question.node)
+            return node_commands.revoke_node(core, now, user, question.node)
         case ReadRevoked():
-            return revocations.revocation_list(core)
+            return node_commands.revocation_list(core)
         case ListDevices():
             return devices.list_devices(core)
         case AddDevices():

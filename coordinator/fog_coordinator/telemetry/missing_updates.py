@@ -15,7 +15,7 @@ from fog_common.wire.text import listed
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.state.jobs.job import WorkerEnds
 from fog_coordinator.state.jobs.job_table import Entry
-from fog_coordinator.state.node_lists import cut, grouped
+from fog_coordinator.state.problem_texts import cut, grouped
 from fog_learning.protocols.rounds.quorum import needed
 
 CRASH_LOOP: Final = 2

@@ -28,7 +28,7 @@ from fog_coordinator.shell.metrics_page import Look, LookAsked, Scrapes
 from fog_coordinator.shell.model_checker import Checker
 from fog_coordinator.shell.object_store import open_store
 from fog_coordinator.shell.rabbitmq import RabbitMQUsers
-from fog_coordinator.shell.results import Results
+from fog_coordinator.shell.result_folder import Results
 from fog_coordinator.shell.service import Clock, Item, Service
 from fog_coordinator.shell.shared_files import SharedFiles
 from fog_coordinator.shell.version_copies import VersionCopies
