@@ -99,7 +99,6 @@ class Aggregator(Alarm, kw_only=True):
             case Started(roster):
                 self.since = now
                 self.head.meet(roster, self._mine(roster))
-                return []
             case Rewound(_, roster):
                 self.member.meet(peer for peer in roster if peer.task == self.me)
                 return self._after(self.head.renew(roster, self._mine(roster), now), now)
@@ -136,10 +135,10 @@ class Aggregator(Alarm, kw_only=True):
 
     def copied(self) -> Self | None:
         """Leave the models out after an encoded update, unless the head needs the round's weights for a masked sum."""
-        lean = self.channel.copied() if self.member.stamps and not self.head.channel.collecting else None
-        if lean is None:
+        if not self.member.stamps or self.head.channel.collecting or (lean := self.channel.copied()) is None:
             return None
-        return replace(self, head=self.head.copied(), member=replace(self.member, call=None), compressed=lean[0], residual=lean[1])
+        above, residual = lean
+        return replace(self, head=self.head.copied(), member=replace(self.member, call=None), compressed=above, residual=residual)
 
     def times(self) -> tuple[float | None, ...]:
         return (self.member.stuck_at, self.head.wakes_at())

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Final
 
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import Delivered, Event, Numbers, OpNumbers, Ran, Ref, Run, Tag
+from fog_common.runtime.machine import Delivered, Event, OpNumbers, Ran, Ref, Run, Tag
 from fog_learning.compression.change_log import HeldModel
-from fog_learning.compression.channel import CompressedClientChannel
 from fog_learning.compression.descriptor import seed_of
 from fog_learning.compression.follower import Follower
 from fog_learning.compression.messages import Delivery, Receipt, Stamp
@@ -56,23 +54,6 @@ class HeadResidual(Struct):
             *(marks[mark] for mark in counted if mark in marks),
             *[each for each in others if not counted or each.round > counted[-1][0]][-KEPT:],
         ]
-
-    def encode(self, aggregate: Agreed, base: HeldModel, channel: CompressedClientChannel, number: int, tag: Tag) -> Run:
-        """Return the op that codes the way from `base` to the cluster's weights; `encoded` takes the outputs."""
-        self.aggregate, refs, seed = aggregate, {"weights": aggregate.weights, **base.inputs}, seed_of(channel.seed, channel.slot, number)
-        numbers: OpNumbers = {"scheme": str(channel.up), "seed": seed, "feedback": int(channel.residual.feedback), "base": base.digest}
-        if self.start is None:
-            return Run("code_update", refs, tag, numbers)
-        return Run("code_update", {**refs, "rest": self.start.rest}, tag, {**numbers, "scale": self.start.examples / aggregate.examples})
-
-    def encoded(self, number: int, refs: Mapping[str, Ref], numbers: Numbers) -> tuple[Agreed, Stamp]:
-        """Return the aggregate with its coded change in place of weights, and its stamp."""
-        aggregate, self.aggregate = self.aggregate, None
-        assert aggregate is not None
-        stamp = Stamp(int(numbers["mark"]), number if self.start is None else self.start.stamp.life, numbers["left"])
-        if "rest" in refs:
-            self.carried.append(KeptResidual(number, stamp, refs["rest"], aggregate.examples))
-        return replace(aggregate, weights=refs["coded"]), stamp
 
 
 class AggregatorChannel(Struct):
@@ -130,11 +111,22 @@ class CompressedAggregatorChannel(AggregatorChannel):
         """Only the root measures links."""
 
     def encode(self, call: Call, aggregate: Agreed, tag: Tag) -> Run | None:
-        base = _base_of(call)
-        return None if base is None else self.residual.encode(aggregate, base, self.above.client, call.number, tag)
+        if (base := _base_of(call)) is None:
+            return None
+        self.residual.aggregate, start, client = aggregate, self.residual.start, self.above.client
+        refs, seed = {"weights": aggregate.weights, **base.inputs}, seed_of(client.seed, client.slot, call.number)
+        numbers: OpNumbers = {"scheme": str(client.up), "seed": seed, "feedback": int(client.residual.feedback), "base": base.digest}
+        if start is None:
+            return Run("code_update", refs, tag, numbers)
+        return Run("code_update", {**refs, "rest": start.rest}, tag, {**numbers, "scale": start.examples / aggregate.examples})
 
     def encoded(self, call: Call, event: Ran, now: float) -> tuple[Agreed, dict[str, Stamp]]:
-        aggregate, stamp = self.residual.encoded(call.number, event.refs, event.numbers)
+        residual, start = self.residual, self.residual.start
+        assert residual.aggregate is not None
+        aggregate, residual.aggregate = replace(residual.aggregate, weights=event.refs["coded"]), None
+        stamp = Stamp(int(event.numbers["mark"]), call.number if start is None else start.stamp.life, event.numbers["left"])
+        if "rest" in event.refs:
+            residual.carried.append(KeptResidual(call.number, stamp, event.refs["rest"], aggregate.examples))
         if (called_at := self.above.client.called_at) is not None:
             aggregate = replace(aggregate, numbers={**aggregate.numbers, "busy_s": now - called_at})
         below = self.head.intake.compressed

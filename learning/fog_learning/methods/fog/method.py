@@ -107,8 +107,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
 
 def _trainer(job: JobFile, plan: Plan, blocks: Blocks, peer: Peer) -> Machine:
     member, client = _member(job, plan, peer), CompressedClientChannel.of(job, peer.slot)
-    if secure := job.privacy.secure:
-        member.secure = SecureClientChannel(peer.slot, secure.bound)
+    member.secure = SecureClientChannel.of(job, peer.slot)
     return Leaf(
         plan=plan,
         blocks=blocks,
@@ -176,8 +175,8 @@ def _head(job: JobFile, plan: Plan, peer: Peer) -> ClusterHead:
     if job.compression is not None and (peer.role == "server" or max(1, peer.layer) > plan.plain_layers):
         allowed = chooser.ladder if (chooser := SchemeChooser.of(job)) else [job.compression.up_scheme or Scheme()]
         head.intake.compressed, head.chooser.mode, head.calling.downlink = CompressedHeadChannel(allowed), "vertical", "direct"
-    if secure := job.privacy.secure:
-        head.secure, head.label = SecureServerChannel(secure.bound, Closing(job.stragglers)), 0
+    if secure := SecureServerChannel.of(job):
+        head.secure, head.label = secure, 0
     return head
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Final
 
 from msgspec import Struct, field
@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import Command, Event, Peer, Ref
 from fog_common.wire.control.slots import Slots
 from fog_learning.compression.channel import PLAIN_SERVER, CompressedServerChannel, ServerChannel
-from fog_learning.compression.messages import Delivery, Receipt, Stamp
+from fog_learning.compression.messages import Delivery, Receipt
 from fog_learning.compression.receipts import Receipts
 from fog_learning.protocols.tree.compressed import CompressedHeadChannel, Downlink, sender_key
 from fog_learning.protocols.tree.head import ClusterHead
@@ -29,17 +29,8 @@ class Senders(Struct):
     plain: dict[str, bool] = field(default_factory=dict)
     """Head -> whether its members send plain updates."""
 
-    def meet(self, peers: Iterable[Peer]) -> None:
-        self.plain |= {peer.task: max(1, peer.layer) <= self.plain_layers for peer in peers if peer.role == "aggregator"}
-
     def number(self, key: str) -> int:
         return self.numbers.setdefault(key, len(self.numbers))
-
-    def close(self, channel: CompressedServerChannel, number: int, stamps: Mapping[str, Stamp]) -> None:
-        """The round has counted the updates with these stamps."""
-        for key, stamp in stamps.items():
-            channel.hear(self.number(key), stamp)
-        channel.close(number, [(self.numbers[key], number, stamp) for key, stamp in stamps.items()])
 
     def receipts(self, receipts: Receipts, places: Places, chosen: Slots | None) -> dict[str, Receipt]:
         """Return those of all senders that may take part in a round. chosen: its slots; None: all."""
@@ -102,7 +93,7 @@ class CompressedRootChannel(RootChannel):
         return self.links.receive(event, self, self.head.children)
 
     def meet(self, peers: Iterable[Peer], members: Iterable[Peer]) -> None:
-        self.senders.meet(peers)
+        self.senders.plain |= {peer.task: max(1, peer.layer) <= self.senders.plain_layers for peer in peers if peer.role == "aggregator"}
         if self.server.chooser is None:
             return
         places = self.head.intake.places
@@ -134,7 +125,10 @@ class CompressedRootChannel(RootChannel):
         return [*self.server.publish(weights, number), *measures]
 
     def close(self, number: int) -> None:
-        self.senders.close(self.server, number, self.links.counted(self.head.answers))
+        stamps = {self.senders.number(key): stamp for key, stamp in self.links.counted(self.head.answers).items()}
+        for client, stamp in stamps.items():
+            self.server.hear(client, stamp)
+        self.server.close(number, [(client, number, stamp) for client, stamp in stamps.items()])
 
     def copied(self) -> CompressedServerChannel:
         return self.server.copied()
