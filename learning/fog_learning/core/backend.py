@@ -91,6 +91,24 @@ class Backend(OpRunner, Protocol):
         ...
 
 
+class BackendDefaults:
+    """The part of a Backend that has nothing to check, measure or report. A subclass adds `run`, `encode` and `decode`."""
+
+    classes: ClassSet | None = None
+    examples: ExampleSet | None = None
+    blocks: tuple[BlockReport, ...] = ()
+    weights = layout = ""
+
+    def preflight(self) -> list[str]:
+        return []
+
+    def speed(self) -> Speed | None:
+        return None
+
+    def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
+        return None
+
+
 def open_backend(name: str, job: JobFile, slots: Mapping[str, int], roster_size: int, **options: Any) -> Backend:
     """The backend of that name (BACKENDS). options: as its class takes them. KeyError for an unknown name, ConfigError without its library."""
     module, kind = BACKENDS[name]

@@ -17,12 +17,11 @@ from fog_common.disclosure import framed, problem_of, public
 from fog_common.errors import FogError, OpError
 from fog_common.telemetry.node_speed import Speed
 from fog_common.wire import tensors
-from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
 from fog_common.wire.data.inputs import ExampleSet, Inputs, LearnerCosts, SharedWeights
 from fog_common.wire.text import listed
 from fog_learning.core.array_backend import run_plain
 from fog_learning.core.arrays import ARRAY_TYPES, TYPE_NAMES, Arrays
-from fog_learning.core.backend import OpResult
+from fog_learning.core.backend import BackendDefaults, OpResult
 from fog_learning.core.model_card import short_digest
 from fog_learning.core.registry import method_of
 from fog_learning.features.metrics import missing_metrics
@@ -52,16 +51,13 @@ UNCHANGED: Final = (
 ELSEWHERE: Final = "this node only evaluates; to leave that to nodes with data, set evaluation.where: federated, or evaluation.by: data_node"
 
 
-class LearnerBackend:
+class LearnerBackend(BackendDefaults):
     """slots, roster_size, paths, weights, allow_models, env: as of TorchBackend. project: as of LearnerProcess.
 
     roles: of the tasks here; None: all, as in the simulator. trial: the preflight trains and evaluates once, which a job that has begun
     does not need. on_unfit: is told why a task that came later cannot run here, before its op fails. try_export: the trial on slot 0 also
     exports the Learner, within the `memory_bytes` of the node's workers (0: no limit).
     """
-
-    classes: ClassSet | None = None
-    blocks: tuple[BlockReport, ...] = ()
 
     def __init__(
         self,
@@ -102,8 +98,6 @@ class LearnerBackend:
         """What the user should know although the job goes on -> the slots that it concerns."""
         self.unfit_slot: int | None = None
         """The slot to which the preflight's problem belongs, if others here do not have it."""
-        self.examples: ExampleSet | None = None
-        self.weights = self.layout = ""
         self.seconds: dict[str, float] = {}
         """Op -> its time in the preflight's trial, on the lowest slot."""
 

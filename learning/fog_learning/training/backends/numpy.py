@@ -13,11 +13,10 @@ from msgspec import UnsetType
 from fog_common.disclosure import framed, joined, problem_of, public
 from fog_common.errors import ConfigError, FogError, OpError
 from fog_common.telemetry.node_speed import Speed
-from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
-from fog_common.wire.data.inputs import ExampleSet, Inputs
+from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.arrays import TYPE_NAMES, Arrays
-from fog_learning.core.backend import Backend, OpResult, open_backend
+from fog_learning.core.backend import Backend, BackendDefaults, OpResult, open_backend
 from fog_learning.core.model_card import shared_layout
 from fog_learning.core.op import Engine
 from fog_learning.core.registry import method_of
@@ -35,15 +34,11 @@ from fog_learning.training.backends.unfreezing import run_aligned
 from fog_learning.validation.job_reader import shape_unsaid
 
 
-class PlainBackend:
+class PlainBackend(BackendDefaults):
     """Arguments as of TorchBackend; an engine that is opened later gets the same, and must take Arrays as inputs.
 
     on_unfit: is told why such an engine cannot run on this node, before the op fails.
     """
-
-    classes: ClassSet | None = None
-    examples: ExampleSet | None = None
-    blocks: tuple[BlockReport, ...] = ()
 
     def __init__(
         self, job: JobFile, slots: Mapping[str, int], roster_size: int, on_unfit: Callable[[str], None] = lambda why: None, **options: Any
@@ -54,7 +49,6 @@ class PlainBackend:
         self._assigned: tuple[dict[str, int], int, Inputs | None] = (dict(slots), roster_size, options.get("inherited"))
         self._engines: dict[Engine, tuple[Backend, object]] = {}
         """Each with the assignment that it knows. Only the thread of the ops changes them."""
-        self.weights = self.layout = ""
         self._base = NO_BASE
 
     @property
