@@ -37,7 +37,7 @@ LISTS = re.findall(r"^## Add (.+)\n", TEXT, re.MULTILINE)
 
 
 def test_every_checklist_says_its_files():
-    assert LISTS == ["a method", "a message", "a metric", "an energy sensor", "a command", "a placement objective", "a data format"]
+    assert LISTS == ["a feature", "a method", "a message", "a metric", "an energy sensor", "a command", "a placement objective", "a data format"]
     assert TEXT.count("\nFiles: ") == len(LISTS)
 
 
