@@ -93,7 +93,7 @@ class Leaf(Alarm, kw_only=True):
     """The evaluation of the weights of `doing` on the held-out rows."""
 
     @property
-    def channel(self) -> MemberChannel:
+    def channel(self) -> MemberChannel | SecureMemberChannel:
         link = self.compressed or PLAIN_MEMBER
         return SecureMemberChannel(link, self.member.secure) if self.member.secure else link
 

@@ -101,9 +101,13 @@ class ClusterHead(Struct):
     """With `secure`: of the checkpoint that will hold the masked sum."""
 
     @property
-    def channel(self) -> HeadChannel:
-        links = self.intake.compressed or PLAIN_HEAD
-        return SecureHeadChannel(links, self.secure) if self.secure else links
+    def channel(self) -> HeadChannel | SecureHeadChannel:
+        return SecureHeadChannel(self._links, self.secure) if self.secure else self._links
+
+    @property
+    def _links(self) -> HeadChannel:
+        """The part of `channel` that carries calls and unmasked updates."""
+        return self.intake.compressed or PLAIN_HEAD
 
     def saves_as(self, label: int) -> None:
         """Set the label of a checkpoint within the round, for a head that makes such checkpoints."""
@@ -260,7 +264,7 @@ class ClusterHead(Struct):
         return self._call(names)
 
     def _call(self, names: tuple[str, ...]) -> list[Command]:
-        return self.calling.give(names, self.children, self.channel, self.intake.places)
+        return self.calling.give(names, self.children, self._links, self.intake.places)
 
     def _call_orphans(self, missing: Iterable[str]) -> list[Command]:
         return self._call(self.calling.orphans(missing, self.children))
@@ -268,7 +272,7 @@ class ClusterHead(Struct):
     def _call_again(self, names: Iterable[str], base: Ref | None = None) -> list[Command]:
         """Send the Call directly, and not as `latest`, which would replace a Call that the member must pass on."""
         calls = {name: replace(self.calling.message(name), base=base) for name in names}
-        return self.channel.calls(calls, self.children, self.intake.places, latest=False)
+        return self._links.calls(calls, self.children, self.intake.places, latest=False)
 
     # -- a round opens ---------------------------------------------------------------------
 
@@ -406,7 +410,7 @@ class ClusterHead(Struct):
 
     def _add(self, name: str, update: Contribution) -> Command:
         total, tag = Handle(f"sum{self.calling.number}-{self.opening}"), ("added", self.calling.number, self.opening, name)
-        return self.intake.take(self.channel, name, update, self.calling.like, total, tag, self.without)
+        return self.intake.take(self._links, name, update, self.calling.like, total, tag, self.without)
 
     def _troubled(self, name: str, why: str, now: float) -> list[Command]:
         self.troubled[name] = why
@@ -492,7 +496,7 @@ class ClusterHead(Struct):
         if self.calling.d2d:
             return self._agree(now)
         self.phase = "averaging"
-        return [self.intake.merge(self.channel, self.calling.like, ("mean", self.calling.number, self.opening), self.without)]
+        return [self.intake.merge(self._links, self.calling.like, ("mean", self.calling.number, self.opening), self.without)]
 
     def ran(self, event: Ran) -> list[Command]:
         match event.tag:

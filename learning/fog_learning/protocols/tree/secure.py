@@ -5,42 +5,31 @@ Members that head clusters themselves send their means as usual, through the pla
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
+from typing import Any
 
-from fog_common.runtime.machine import Command, Delivered, Event, Handle, Joined, Left, Numbers, Ran, Ref, Run, Send, Tag, Waiting, Woke
+from msgspec import Struct
+
+from fog_common.runtime.machine import Command, Delivered, Event, Joined, Left, Numbers, Ref, Send, Waiting, Woke
 from fog_common.wire.control.slots import Slots
-from fog_learning.compression.error_feedback import SentUpdate
 from fog_learning.core.evaluation_sums import credible
-from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.privacy import SMALLEST_GROUP
 from fog_learning.protocols.secure.channel import CUT, TOO_FEW, Abandoned, Broken, Opened, SecureClientChannel, SecureServerChannel
 from fog_learning.protocols.secure.messages import KeyRequest, Metrics, OwnUpdate
 from fog_learning.protocols.tree.channel import HeadChannel, MemberChannel, Received
 from fog_learning.protocols.tree.consensus_member import Share
 from fog_learning.protocols.tree.member import ClusterMember
-from fog_learning.protocols.tree.messages import Call, Child, Contribution, Input, More, Neighbours, NoContribution, Pull, Ready
-from fog_learning.protocols.tree.subtrees import Places
+from fog_learning.protocols.tree.messages import Call, Child, Input, More, Neighbours, NoContribution, Pull, Ready
 
 
-class SecureHeadChannel(HeadChannel):
-    """Collects the masked sum of a cluster's trainers."""
+class SecureHeadChannel(Struct):
+    """A HeadChannel that collects the masked sum of a cluster's trainers, and leaves the rest to `inner`."""
 
     inner: HeadChannel
     secure: SecureServerChannel
 
-    def calls(self, calls: Mapping[str, Call], children: Mapping[str, Child], places: Places, latest: bool = True) -> list[Command]:
-        return self.inner.calls(calls, children, places, latest)
-
-    def take(
-        self, rules: Aggregation, name: str, update: Contribution, places: Places, like: Ref, total: Handle, tag: Tag, without: str
-    ) -> tuple[Run, Ref | None]:
-        return self.inner.take(rules, name, update, places, like, total, tag, without)
-
-    def merge(self, rules: Aggregation, models: Sequence[tuple[Ref, float]], like: Ref, total: Handle | None, tag: Tag, without: str) -> Run:
-        return self.inner.merge(rules, models, like, total, tag, without)
-
-    def note(self) -> str:
-        return self.inner.note()
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.inner, name)
 
     def masks(self, child: Child) -> bool:
         return not child.heads
@@ -94,15 +83,14 @@ class SecureHeadChannel(HeadChannel):
         return self.secure.note()
 
 
-class SecureMemberChannel(MemberChannel):
-    """Holds a trainer's update back, so that it leaves the node only masked."""
+class SecureMemberChannel(Struct):
+    """A MemberChannel that lets a trainer's update leave the node only masked, and leaves the rest to `inner`."""
 
     inner: MemberChannel
     secure: SecureClientChannel
 
-    @property
-    def stateless(self) -> bool:
-        return self.inner.stateless
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.inner, name)
 
     def receive(self, event: Event, member: ClusterMember, now: float) -> Received:
         match event:
@@ -112,18 +100,6 @@ class SecureMemberChannel(MemberChannel):
                 return []  # averaging with its neighbours would show them the update
         commands = self.secure.handle(event)
         return self.inner.receive(event, member, now) if commands is None else commands
-
-    def repeat(self, call: Call) -> SentUpdate | None:
-        return self.inner.repeat(call)
-
-    def skip(self, call: Call, tag: Tag) -> Run | None:
-        return self.inner.skip(call, tag)
-
-    def encode(self, call: Call, trained: Ref, tag: Tag, examples: int, numbers: Numbers) -> Run | None:
-        return self.inner.encode(call, trained, tag, examples, numbers)
-
-    def encoded(self, call: Call, event: Ran, now: float) -> SentUpdate:
-        return self.inner.encoded(call, event, now)
 
     def answer(self, call: Call, member: ClusterMember) -> list[Command]:
         if call.d2d or call.model:

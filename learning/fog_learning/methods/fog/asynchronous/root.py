@@ -106,8 +106,7 @@ class AsyncRoot(BufferServer, kw_only=True):
             if foreign or self._repeats(said.slots, version):  # no strike: an honest head may know less of a slot's moves than the root
                 self.turns.end(member)
                 self.resting[member] = version
-                if self.compressed and update.stamp:  # without a receipt it would return to the residual, and count later
-                    self.compressed.receipts.count(member, update.turn, update.stamp.mark)
+                self.channel.count(member, update)  # otherwise its sender may offer it again with the next update
                 return [Measure("updates", 1, "repeated")]
             error, bound = (each if credible(each, 0.0) else None for each in (said.consensus_error, said.consensus_bound))
             self.contents[member] = Contents(said.slots, version, error, bound or error or 0.0)
