@@ -1,4 +1,4 @@
-"""Bytes that a method sends, by formula, shown beside the measured bytes. Each method has its own formulas (methods/NAME/traffic.py).
+"""Bytes that a method sends, by formula, shown beside the measured bytes. Each method has its own formulas (`Method.traffic`).
 
 Only payload of tensors counts, without headers and repairs.
 """
