@@ -168,7 +168,7 @@ class Trainer(TrainerWithChannel):
         return []
 
     def waiting(self, now: float) -> Waiting | None:
-        if self.channel.is_blocked():
+        if self.channel.blocked:
             return Waiting("the model", since=self.since)
         return None if self.doing else Waiting("the end of the training" if self.held_out else "the next round", since=self.since)
 
@@ -201,7 +201,7 @@ class Trainer(TrainerWithChannel):
 
     def _called(self, call: Called) -> list[Command]:
         number, anew = call.round.number, self._is_anew(call.round)
-        if self.channel.is_blocked() and (number >= self.newest or self.renewed):  # nothing has run for the call that this one replaces
+        if self.channel.blocked and (number >= self.newest or self.renewed):  # nothing has run for the call that this one replaces
             return self._begin(call)
         if held := self.channel.held_for(call.round):
             return [Send(call.sender, held)]

@@ -68,6 +68,8 @@ class PlainTrainerEnd(PlainClientChannel):
 
     __slots__ = ()
 
+    blocked = False
+    """`model_of` has last returned Blocked."""
     keeps_model = False
     """The channel needs the model of a call after the training, which therefore must not consume it."""
 
@@ -76,10 +78,6 @@ class PlainTrainerEnd(PlainClientChannel):
         if isinstance(event, Delivered) and isinstance(event.message, RoundCall):
             return [], [Called(event.sender, event.message)]
         return [], [event]
-
-    def is_blocked(self) -> bool:
-        """Whether `model_of` has last returned Blocked."""
-        return False
 
     def model_of(self, call: Called) -> Ref | Run | Blocked | SentUpdate:
         """Return the weights of a call, or the next op towards them, or the update that was made of them already."""
@@ -160,9 +158,6 @@ class CompressedTrainerEnd(CompressedClientChannel, PlainTrainerEnd):
             return Resume()
         self.blocked = False
         return Obsolete()
-
-    def is_blocked(self) -> bool:
-        return self.blocked
 
     def model_of(self, call: Called) -> Ref | Run | Blocked | SentUpdate:
         assert isinstance(call.round, CodedCall)

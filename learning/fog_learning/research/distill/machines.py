@@ -16,7 +16,7 @@ from fog_learning.protocols.star.trainer_channel import Called
 
 
 class ConsensusServer(Server, kw_only=True):
-    """Adds up outputs in place of weights, and makes the next consensus by the strategy `ops.consensus.Consensus`."""
+    """Adds up outputs in place of weights, and makes the next consensus of them by the op `next_consensus`."""
 
     rows: int
     """Public rows of a turn; 0: the outputs are per label."""
