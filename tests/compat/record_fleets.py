@@ -21,6 +21,7 @@ import sys
 import tarfile
 import tempfile
 import time
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +29,6 @@ import psutil
 
 HERE = Path(__file__).resolve().parent
 FLEETS = HERE / "fleets"
-SOURCES = ("common", "learning", "agent", "coordinator", "sim", "api", "lab", "fogctl")
 EXTRAS = {3: ("bench", "examples", "tests")}
 """Format version -> the further folders of its commit that the recorder uses."""
 NODES = ("cloud-1", "agent-1", "agent-2", "agent-3")
@@ -383,9 +383,11 @@ def pack(folder: Path, archive: Path) -> None:
 def main(version: str, commit: str, *names: str) -> None:
     if os.environ.get("RECORDED_COMMIT") != commit:
         with tempfile.TemporaryDirectory() as tree:
-            archive = subprocess.check_output(["git", "-C", HERE.parents[1], "archive", commit, *SOURCES, *EXTRAS.get(int(version), ())])
+            project = tomllib.loads(subprocess.check_output(["git", "-C", HERE.parents[1], "show", f"{commit}:pyproject.toml"], text=True))
+            sources = project["tool"]["hatch"]["build"]["dev-mode-dirs"]
+            archive = subprocess.check_output(["git", "-C", HERE.parents[1], "archive", commit, *sources, *EXTRAS.get(int(version), ())])
             subprocess.run(["tar", "-x", "-C", tree], input=archive, check=True)
-            env = {**os.environ, "RECORDED_COMMIT": commit, "PYTHONPATH": ":".join(f"{tree}/{source}" for source in (*SOURCES, ".", "tests"))}
+            env = {**os.environ, "RECORDED_COMMIT": commit, "PYTHONPATH": ":".join(f"{tree}/{source}" for source in (*sources, ".", "tests"))}
             env |= {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "XDG_CACHE_HOME": f"{tree}/cache"}
             sys.exit(subprocess.run([sys.executable, __file__, version, commit, *names], env=env, cwd=tree + "/common", check=False).returncode)
     for name in names or JOBS[int(version)]:
