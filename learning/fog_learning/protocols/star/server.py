@@ -375,6 +375,10 @@ class Server(ServerWithChannel):
         task, is_late = self.trainers.owners[update.slots.members[0]], update.round < self.round or self.phase != "open"
         if self.channel.holds_back and task not in self.trainers.live:
             return [Measure("updates", 1, "late")]
+        if (
+            self.channel.holds_back and self._trains(update) and (reason := self._fault_of(update))
+        ):  # its number of examples is all that can be checked
+            return [Measure("updates", 1, "bad"), *self._refuse(update.slots.members[0], reason, update.round, now)]
         was_expected = is_late and self.trainers.resting.arrived_late(task, update.round, now)
         return [*self._take(update, now), *(self._close_if_ready(now) if was_expected else ())]
 
