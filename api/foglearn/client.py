@@ -11,7 +11,6 @@ import queue
 import secrets
 import time
 from collections.abc import Callable
-from types import TracebackType
 from typing import Any, Final, Literal, Self
 
 import msgspec
@@ -156,7 +155,7 @@ class Client:
         self._end_silence()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(self, *error: object) -> None:
         self._closed = True
         self._bus.close()
 

@@ -27,7 +27,7 @@ from foglearn import submission
 from foglearn.client import Client
 from foglearn.data_stats import WAIT_S, data_stats
 from foglearn.job_polling import brief
-from foglearn.jobfile import JobSource, checked_spec
+from foglearn.jobfile import JobSource, checked_spec, document_of
 from foglearn.jobs import Job
 from foglearn.registry import Registry
 from foglearn.settings import settings
@@ -241,7 +241,6 @@ class Fleet:
             ConfigError: The file is wrong; the message names the key.
             Refused: The model is not served, or cannot be labelled.
         """
-        from foglearn.jobfile import document_of
         from foglearn.loops import read_loop, submit_loop
 
         return submit_loop(self._client, read_loop(document_of(loop)), Path(key) if key else None, unsigned)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from msgspec import UNSET
 
@@ -16,7 +16,7 @@ from fog_common.wire.api.requests import ListNodes, PlanJob, ReadJob, ReadModel,
 from fog_common.wire.api.states import ENDED, FINISHED, ONLINE
 from fog_common.wire.serving.deployment import Precision
 from fog_common.wire.text import gist, printable
-from fog_learning.job.export_job import EXPORT, export_file
+from fog_learning.job.export_job import export_file
 from fog_learning.job.sections import job_spec
 from fog_learning.models import needs_node
 from fog_learning.validation.job_reader import job_from
@@ -24,9 +24,6 @@ from foglearn.job_polling import brief, poll
 
 if TYPE_CHECKING:
     from foglearn.client import Client
-
-
-METHOD: Final = EXPORT
 
 
 def ensure_export(

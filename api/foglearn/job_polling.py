@@ -34,17 +34,16 @@ def follow(
     job: str,
     on_status: Callable[[JobStatus], None],
     *,
-    after: int = 0,
     at_most_s: float | None = None,
     clock: Callable[[], float] = time.monotonic,
     pause: Callable[[float], None] = time.sleep,
 ) -> JobStatus:
     """Poll a job until it has ended; returns its last status with the whole history.
 
-    on_status: gets each answer, whose history begins behind the last complete round that it has seen, at first behind `after`.
+    on_status: gets each answer, whose history begins behind the last complete round that it has seen.
     TimedOut after at_most_s. Unreachable after PATIENCE_S of silence of the coordinator.
     """
-    until = math.inf if at_most_s is None else clock() + at_most_s
+    after, until = 0, math.inf if at_most_s is None else clock() + at_most_s
     while True:
         status = insist(client, ReadJob(job, after), until, clock, pause)
         after = max([after, *(entry.round for entry in status.history if entry.counted != "pending")])

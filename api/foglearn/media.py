@@ -12,12 +12,12 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.wire.serving.deployment import Signature
+from fog_learning.core.arrays import Array
 from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.checks import FILE_STARTS, ITEM_BYTES, MOST_MEDIA
 from fog_learning.serving.inference.media import file_rows
 from fog_learning.serving.inference.messages import InferTensor, packed_bytes, packed_texts
 
-Array = np.ndarray[Any, Any]
 REQUEST_VALUES: Final = 1 << 17
 REQUEST_TEXTS: Final = 4
 """Pixel values, samples or texts of one request, so that a board answers it in time."""

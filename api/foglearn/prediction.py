@@ -5,21 +5,19 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 import numpy as np
 
 from fog_common.errors import ConfigError, WireError
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
+from fog_learning.core.arrays import Array
 from fog_learning.data.requests.served_columns import cells, column_inputs, fits, inputs_are_columns, is_by_name, lacking_columns, some_names
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array, values_problem
 from fog_learning.serving.inference.checks import DTYPES, HOW_TO_DECLARE
 from fog_learning.serving.inference.messages import InferAnswer, InferTensor
 from fog_learning.serving.inference.scores import class_probabilities
 from foglearn.media import media_array, media_requests
-
-if TYPE_CHECKING:
-    Array = np.ndarray[Any, Any]
 
 REQUEST_BYTES: Final = 1 << 19
 REQUEST_ROWS: Final = 256

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from msgspec import UNSET
@@ -19,11 +19,9 @@ from fog_common.wire.serving.deployment import StoredFile
 from fog_learning.job.images import ImageSection
 from fog_learning.job.pretrained import PinnedBase, is_pretrained, pretrained_of
 from fog_learning.models.pretrained.base_file import base_cache, holds, read_description
+from foglearn.client import Client
 from foglearn.files import fetch_into
 from foglearn.registry import push_weights
-
-if TYPE_CHECKING:
-    from foglearn.client import Client
 
 
 def with_base(

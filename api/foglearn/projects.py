@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -18,11 +18,9 @@ from fog_common.errors import ConfigError
 from fog_common.files.project_archive import is_safe_name, pack
 from fog_common.files.store import stored_file
 from fog_common.wire.files.projects import MAX_NAME_BYTES, MAX_PROJECT_BYTES, MAX_PROJECT_FILES, ShippedProject, entry_point
+from foglearn.client import Client
 from foglearn.files import upload
 from foglearn.keys import read_key
-
-if TYPE_CHECKING:
-    from foglearn.client import Client
 
 IGNORE_FILE: Final = ".fogignore"
 IGNORED: Final = (

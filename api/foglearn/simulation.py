@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TextIO
+from typing import Annotated, Any, Final, Literal, TextIO
 
 from msgspec import UNSET, Meta, Struct
 
@@ -18,6 +18,7 @@ from fog_common.errors import ConfigError, FogError, Refused, TimedOut
 from fog_common.wire.api.jobs import JobResult, JobStatus
 from fog_common.wire.api.requests import FetchResult, ReadJob
 from fog_common.wire.api.states import ENDED
+from fog_learning.core.backend import Backend
 from fog_learning.core.registry import METHODS
 from fog_learning.job.base_weights import with_local_weights
 from fog_learning.job.sections import MAX_NODES, JobFile
@@ -39,9 +40,6 @@ from foglearn.pretrained import with_base
 from foglearn.result import Result
 from foglearn.settings import settings
 
-if TYPE_CHECKING:
-    from fog_learning.core.backend import Backend
-
 CHUNK_BYTES: Final = {"chunk": 256 * 1024, "message": 1 << 31}
 
 
@@ -52,11 +50,11 @@ class SimSetting(Struct, frozen=True):
     nodes: Annotated[int, Meta(ge=1, le=MAX_NODES)] | None
     topology: str
     links: str
-    level: Literal["chunk", "message"]
-    faults: str
-    seed: int
-    limit_s: Annotated[float, Meta(gt=0)]
-    allow_models: tuple[str, ...]
+    level: Literal["chunk", "message"] = "chunk"
+    faults: str = ""
+    seed: int = 0
+    limit_s: Annotated[float, Meta(gt=0)] = 86_400.0
+    allow_models: tuple[str, ...] = ()
     local: bool = False
 
 

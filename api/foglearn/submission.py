@@ -5,17 +5,15 @@ from __future__ import annotations
 import secrets
 import warnings
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fog_common.errors import FogError
+from fog_common.wire.api.jobs import Submitted
 from fog_common.wire.api.models import split_reference
+from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.requests import PlanJob, ReadJob, SubmitJob
+from foglearn.client import Client
 from foglearn.projects import Note, ship
-
-if TYPE_CHECKING:
-    from fog_common.wire.api.jobs import Submitted
-    from fog_common.wire.api.plans import DryRun
-    from foglearn.client import Client
 
 
 def submit(
@@ -62,19 +60,15 @@ def plan(client: Client, spec: dict[str, Any]) -> DryRun:
     return client.ask(PlanJob(_with_base(client, spec)))
 
 
-def submit_now(client: Client, spec: dict[str, Any]) -> Submitted:
-    """Submit a checked job that is not to wait for nodes. Refused if no node could take it now."""
-    plan(client, spec)
-    return submit(client, spec)
-
-
 def start_serving(client: Client, spec: dict[str, Any], note: Note = lambda text: None, at_most_s: float | None = None) -> Submitted:
-    """As `submit_now`, for a job that serves, whose version a node exports first if it has to."""
+    """Submit a checked job that serves, whose version a node exports first if it has to. Refused if no node could take it now."""
     from foglearn.exporting import ensure_export
 
     model = spec["model"]
     exported = ensure_export(client, model["registry"], model.get("precision", "float32"), note, at_most_s)
-    return submit_now(client, {**spec, "model": {**model, "registry": exported}})
+    spec = {**spec, "model": {**model, "registry": exported}}
+    plan(client, spec)
+    return submit(client, spec)
 
 
 def serving_job(model: str) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from concurrent.futures import Executor
 from functools import cache, partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from blake3 import blake3
@@ -32,14 +32,12 @@ from fog_sim.runs.pool import ExecutorPool, RunPool
 from fog_sim.runs.runner import Runner
 from fog_sim.runs.store import PACKAGES, RunStore, cache_folder, source_digest
 from foglearn import submission
+from foglearn.client import Client
 from foglearn.job_polling import insist, poll
 from foglearn.jobfile import JobSource, checked_spec, plain
 from foglearn.projects import project_files
 from foglearn.settings import settings
 from foglearn.simulation import SimSetting, run_simulation
-
-if TYPE_CHECKING:
-    from foglearn.client import Client
 
 MOST_RUNS: Final = 10_000
 _one_at_a_time: Final = threading.Lock()
@@ -134,16 +132,8 @@ def sweep(
     if local and links != "wifi":
         raise ConfigError("a local run has no links; leave one of the two out")
     points = grid_points(job, grid, seeds, changes, flat=not topology)
-    files = {"links": os.path.expanduser(links), "topology": os.path.expanduser(topology), "faults": ""}
-    given: dict[str, Any] = {
-        "spec": {},
-        "nodes": nodes,
-        "level": "chunk",
-        "seed": 0,
-        "limit_s": 86_400.0,
-        "allow_models": allow_models,
-        "local": local,
-    }
+    files = {"links": os.path.expanduser(links), "topology": os.path.expanduser(topology)}
+    given: dict[str, Any] = {"spec": {}, "nodes": nodes, "allow_models": allow_models, "local": local}
     setting, code = config.convert(given | files, SimSetting), cache(_code_digest)
     calls = [partial(_simulate, replace(setting, spec=spec, seed=at % seeds), methods, code(_projects(spec))) for at, (_, spec) in enumerate(points)]
     try:

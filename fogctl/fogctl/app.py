@@ -5,8 +5,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Sequence
 from functools import cache
-from importlib import import_module
-from importlib.util import find_spec
 from typing import Annotated
 
 import typer
@@ -18,6 +16,7 @@ from fogctl.commands import (
     audit,
     broker,
     data,
+    demo,
     devices,
     docs,
     doctor,
@@ -32,17 +31,21 @@ from fogctl.commands import (
     model_zoo,
     new,
     nodes,
+    paper,
     plan,
     predict,
     registry,
     replay,
     rollout,
     serving,
+    sim,
+    sweep,
     top,
     topology,
     ui,
     validate,
 )
+from fogctl.session import command
 from fogctl.show.output import Output
 
 app = typer.Typer(
@@ -54,9 +57,28 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-jobs.register(app)
-history.register(jobs.app)
-logs.register(jobs.app)
+command(app, "submit")(jobs.submit)
+command(app, "enroll")(enroll.enroll)
+command(app, "new", connects=False)(new.new)
+command(app, "examples", connects=False)(examples.examples)
+command(app, "docs", connects=False)(docs.docs)
+command(app, "validate", connects=False)(validate.validate)
+command(app, "predict", connects=False)(predict.predict)
+command(app, "replay", connects=False)(replay.replay)
+command(app, "infer")(infer.infer)
+command(app, serving.VERB)(serving.serve)
+command(app, "rollout", epilog=rollout.EPILOG)(rollout.rollout)
+command(app, "plan", epilog=plan.EPILOG)(plan.plan)
+command(app, "topology")(topology.topology)
+command(app, "top")(top.top)
+command(app, "ui")(ui.ui)
+command(app, "audit")(audit.audit)
+command(app, "doctor")(doctor.doctor)
+command(app, "demo", connects=False)(demo.demo)
+command(app, "sim", connects=False)(sim.sim)
+command(app, "sweep")(sweep.sweep)
+for _function in (history.history, history.compare, history.nodes, history.contributions, logs.logs):
+    command(jobs.app)(_function)
 app.add_typer(jobs.app, name="job")
 app.add_typer(nodes.app, name="node")
 app.add_typer(data.app, name="data")
@@ -64,27 +86,9 @@ app.add_typer(devices.app, name="device")
 app.add_typer(methods.app, name="methods")
 app.add_typer(registry.app, name="model")
 app.add_typer(model_zoo.app, name="models")
-enroll.register(app)
-new.register(app)
-examples.register(app)
-docs.register(app)
-validate.register(app)
-predict.register(app)
-replay.register(app)
-infer.register(app)
-serving.register(app)
-rollout.register(app)
 app.add_typer(loop.app, name="loop")
-plan.register(app)
-topology.register(app)
-top.register(app)
-ui.register(app)
-audit.register(app)
-doctor.register(app)
 app.add_typer(broker.app, name="broker")
-for _optional in ("fogctl.commands.demo", "fogctl.commands.sim", "fogctl.commands.sweep", "fogctl.commands.paper"):
-    if find_spec(_optional) is not None:
-        import_module(_optional).register(app)
+app.add_typer(paper.app, name="paper")
 
 
 def _print_version(wanted: bool) -> None:

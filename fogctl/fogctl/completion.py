@@ -40,7 +40,6 @@ def _answer(ctx: typer.Context, question: Question[Body]) -> Body | None:
     for key in ("broker", "fleet", "user", "password_file", "config"):
         setattr(session, key, ctx.params.get(key))
     try:
-        with session.client() as client:
-            return client.ask(question)
+        return session.ask(question)
     except (FogError, OSError):
         return None

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from fog_common import config
+from fog_common.config import Document
+from fog_learning.job.sections import JobFile, job_spec
 from fogctl.show.output import write_note
-
-if TYPE_CHECKING:
-    from fog_common.config import Document
-    from fog_learning.job.sections import JobFile
 
 NameOption = Annotated[str | None, typer.Option("--name", metavar="NAME", help="Override the job's name.")]
 SetOption = Annotated[
@@ -24,28 +23,13 @@ AllowOption = Annotated[
 ]
 
 
-def read_job(path: Path, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None, flat: bool = False) -> JobFile:
-    """The checked job; keys without effect are named on standard error. ConfigError names the line of the file, or the option.
-
-    sets: `KEY=VALUE`, applied in order, before name and seed. flat: the job is to run on nodes of one tier and one site.
-    """
-    from foglearn.jobfile import read_document
-
-    return changed_job(read_document(path), name=name, sets=sets, seed=seed, flat=flat)
-
-
-def changed_job(
-    document: Document, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None, flat: bool = False
-) -> JobFile:
-    """As read_job, of a file that is read already."""
-    return job_and_warnings(document, name=name, sets=sets, seed=seed, flat=flat)[0]
-
-
 def job_and_warnings(
     document: Document, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None, flat: bool = False
 ) -> tuple[JobFile, list[str]]:
-    """As changed_job, with the warnings that it has printed."""
-    from fog_common import config
+    """The checked job, and the warnings about keys without effect, which go to standard error. ConfigError names the line, or the option.
+
+    sets: `KEY=VALUE`, applied in order, before name and seed. flat: the job is to run on nodes of one tier and one site.
+    """
     from fog_learning.validation.job_reader import job_in
     from fog_learning.validation.job_warnings import warnings_in
 
@@ -64,7 +48,7 @@ def job_and_warnings(
 def read_spec(
     path: Path, *, name: str | None = None, sets: Sequence[str] | None = None, seed: int | None = None, flat: bool = False
 ) -> dict[str, Any]:
-    """As read_job, in the builtins that the coordinator takes."""
-    from fog_learning.job.sections import job_spec
+    """Read a file as `job_and_warnings` checks it, into the builtins that the coordinator takes."""
+    from foglearn.jobfile import read_document
 
-    return job_spec(read_job(path, name=name, sets=sets, seed=seed, flat=flat))
+    return job_spec(job_and_warnings(read_document(path), name=name, sets=sets, seed=seed, flat=flat)[0])

@@ -9,7 +9,9 @@ from typing import Any
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from fog_common import config
 from fog_common.errors import ConfigError
+from fog_learning.job.learner import LearnerSection
 
 
 def mended_learner(result: str, trained: Mapping[str, Any] | UnsetType, project: Path | None, sets: Sequence[str]) -> dict[str, Any]:
@@ -27,9 +29,7 @@ def mended_learner(result: str, trained: Mapping[str, Any] | UnsetType, project:
     Raises:
         ConfigError: The result has no Learner, a key cannot be changed, or the folder lacks the Learner's module.
     """
-    from fog_common import config
     from fog_learning.job.export_job import CODE_KEYS
-    from fog_learning.job.learner import LearnerSection
 
     if trained is UNSET:
         raise ConfigError(f"{result} is not the result of a Learner; leave out --project and --set learner.…")

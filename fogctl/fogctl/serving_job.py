@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from fog_common import config
+from fog_common.config import Document
 from fog_common.errors import ConfigError
-from fogctl.jobfile import changed_job
-
-if TYPE_CHECKING:
-    from fog_common.config import Document
+from fog_learning.job.sections import job_spec
+from fogctl.jobfile import job_and_warnings
 
 SELECTORS: Final = {"tier": "tier", "site": "site", "node": "names"}
 """Key of --on -> key of `nodes.select`."""
@@ -27,8 +27,6 @@ def serving_spec(
     **keys: Any,
 ) -> dict[str, Any]:
     """The job file that the options stand for. keys: of the method, named like their options. ConfigError names the option."""
-    from fog_common import config
-    from fog_learning.job.sections import job_spec
     from foglearn.submission import serving_job
 
     document = config.Document(serving_job(model), "")
@@ -41,7 +39,8 @@ def serving_spec(
         document = document.overridden("--activations", "method.activations", {name_of_codec: amount})
     if objective is not None:
         document = document.overridden("--objective", "placement.objective", objective)
-    return job_spec(changed_job(with_selection(with_selection(document, on), via, "--via", "placement"), name=name, sets=sets))
+    job, _ = job_and_warnings(with_selection(with_selection(document, on), via, "--via", "placement"), name=name, sets=sets)
+    return job_spec(job)
 
 
 def with_selection(document: Document, on: Sequence[str], option: str = "--on", section: str = "nodes.select") -> Document:

@@ -16,6 +16,8 @@ import typer
 
 from fog_common.cli import json_envelope, standard_streams
 from fog_common.cli.extras import missing_extra
+from fog_common.errors import FogError
+from fog_common.wire.api.requests import Body, Question
 from fogctl.show.output import Output
 
 if TYPE_CHECKING:
@@ -90,17 +92,22 @@ class Session:
         client.on_silence = self.out.note if watching else None
         return client
 
+    def ask(self, question: Question[Body]) -> Body:
+        """Connect, ask the coordinator one question, and disconnect."""
+        with self.client() as client:
+            return client.ask(question)
 
-Body = Callable[..., None]
+
+Handler = Callable[..., None]
 
 
-def command(app: typer.Typer, name: str | None = None, *, connects: bool = True, **options: Any) -> Callable[[Body], Body]:
+def command(app: typer.Typer, name: str | None = None, *, connects: bool = True, **options: Any) -> Callable[[Handler], Handler]:
     """Register a function as a command. Its first argument is the Session; the shared options are added after its own.
 
     connects: the command connects to the coordinator, and gets the options of the connection.
     """
 
-    def register(body: Body) -> Body:
+    def register(body: Handler) -> Handler:
         shared = {**(_SHARED if connects else {}), **_OUTPUT}
         signature = inspect.signature(body, eval_str=True)
         own = [parameter for parameter in signature.parameters.values() if parameter.annotation is not Session]
@@ -125,8 +132,6 @@ def command(app: typer.Typer, name: str | None = None, *, connects: bool = True,
 
 def guarded(out: Output, action: Callable[[], None]) -> int:
     """Run `action` and print its error; returns the exit code: 0 ok, 1 failed, 2 bad input, 3 unreachable, 4 refused, 5 timed out, 130 interrupted."""
-    from fog_common.errors import FogError
-
     try:
         action()
     except FogError as error:

@@ -29,4 +29,4 @@ def follow(
             watch.show(status)
             on_status(status)
 
-        return job_polling.follow(client, job, show, after=watch.last_round, at_most_s=at_most_s, clock=clock, pause=pause)
+        return job_polling.follow(client, job, show, at_most_s=at_most_s, clock=clock, pause=pause)

@@ -185,28 +185,14 @@ def test_who_calls_into_a_black_hole_is_not_connected_when_it_ends(pair: Any, se
     assert take(server.connection(), 3) == b"now"
 
 
-@pytest.mark.parametrize("dead", ["up", "down"])
-def test_one_direction_alone_can_be_dead(pair: Any, dead: Any):
+def test_half_open_is_over_for_one_end_only(pair: Any):
     link, agent, broker = pair
-    link.one_way(dead)
-    agent.sendall(b"up")
-    broker.sendall(b"down")
-    lives, there = (agent, b"down") if dead == "up" else (broker, b"up")
-    assert take(lives, len(there)) == there
-    assert silent(broker if dead == "up" else agent)
+    link.half_open()
+    assert ended(broker)
+    agent.sendall(b"still there?")
+    assert silent(agent)
     link.heal()
-
-
-@pytest.mark.parametrize("believer", ["agent", "broker"])
-def test_half_open_is_over_for_one_end_only(pair: Any, believer: Any):
-    link, agent, broker = pair
-    link.half_open(believer)
-    fooled, other = (agent, broker) if believer == "agent" else (broker, agent)
-    assert ended(other)
-    fooled.sendall(b"still there?")
-    assert silent(fooled)
-    link.heal()
-    assert ended(fooled)
+    assert ended(agent)
 
 
 def test_a_reset_ends_what_is_there_and_nothing_else(pair: Any, server: Server):
@@ -254,7 +240,7 @@ def test_half_open_the_broker_says_that_the_agent_is_gone_while_it_believes_to_b
     link = proxy.link("pi-1", HOST, broker.port)
     _, watching = connect(broker.port, "watch", "gone")
     agent, inbox = connect(link.port, "pi-1", "to/pi-1", will=WILL)
-    link.half_open("agent")
+    link.half_open()
     assert watching.next(Received).payload == b"pi-1"
     assert inbox.count(Disconnected) == 0
     link.heal()

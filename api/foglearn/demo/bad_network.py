@@ -13,13 +13,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import socket
 import struct
 import threading
 from collections.abc import Callable, Coroutine
-from types import TracebackType
-from typing import Any, Final, Literal, Self, TypeVar
+from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
 
 log = logging.getLogger(__name__)
 
@@ -32,8 +32,8 @@ AHEAD_PIECES: Final = 16
 CONNECT_S: Final = 5.0
 RESET: Final = struct.pack("ii", 1, 0)
 """SO_LINGER that makes close() send RST."""
-Side = Literal["agent", "broker"]
 T = TypeVar("T")
+P = ParamSpec("P")
 
 
 class Proxy:
@@ -42,13 +42,13 @@ class Proxy:
     def __init__(self) -> None:
         self.links: dict[str, ProxyLink] = {}
         self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._run, name="fault proxy", daemon=True)
+        self._thread = threading.Thread(target=self._loop.run_forever, name="fault proxy", daemon=True)
 
     def __enter__(self) -> Self:
         self._thread.start()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(self, *error: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -76,9 +76,18 @@ class Proxy:
         """Run a coroutine on the proxy's loop; returns its result."""
         return asyncio.run_coroutine_threadsafe(what, self._loop).result()
 
-    def _run(self) -> None:
-        asyncio.set_event_loop(self._loop)
-        self._loop.run_forever()
+
+def _on_loop(change: Callable[Concatenate[ProxyLink, P], None]) -> Callable[Concatenate[ProxyLink, P], None]:
+    """Let any thread call a method of a link: it runs on the proxy's loop, and returns when it is done."""
+
+    @functools.wraps(change)
+    def call(link: ProxyLink, /, *arguments: P.args, **options: P.kwargs) -> None:
+        async def run() -> None:
+            change(link, *arguments, **options)
+
+        link.proxy.call(run())
+
+    return call
 
 
 class ProxyLink:
@@ -92,7 +101,7 @@ class ProxyLink:
         self.down = ProxyLane()
         self.accepted = 0
         """Number of connections so far."""
-        self._proxy = proxy
+        self.proxy = proxy
         self._pairs: dict[Pair, None] = {}
         self._server: asyncio.Server | None = None
         self._refusing = False
@@ -109,74 +118,53 @@ class ProxyLink:
 
     # -- faults, from any thread ---------------------------------------------------------------
 
+    @_on_loop
     def shape(self, latency_s: float = 0.0, rate_bytes_s: float = 0.0, down_rate_bytes_s: float | None = None) -> None:
         """Set one-way latency and rate of both directions, until the next shape() or heal(); 0 = as fast as this machine.
 
         down_rate_bytes_s: another rate for the direction to the agent.
         """
+        for lane in (self.up, self.down):
+            lane.latency_s, lane.rate_bytes_s = latency_s, rate_bytes_s
+        if down_rate_bytes_s is not None:
+            self.down.rate_bytes_s = down_rate_bytes_s
 
-        def do() -> None:
-            for lane in (self.up, self.down):
-                lane.latency_s, lane.rate_bytes_s = latency_s, rate_bytes_s
-            if down_rate_bytes_s is not None:
-                self.down.rate_bytes_s = down_rate_bytes_s
-
-        self._do(do)
-
+    @_on_loop
     def cut(self) -> None:
         """Cut the link so that both ends see it: all connections are reset, new ones as soon as they come."""
+        self._refusing = True
+        self._reset_all()
 
-        def do() -> None:
-            self._refusing = True
-            self._reset_all()
-
-        self._do(do)
-
+    @_on_loop
     def drop_after(self, size: int) -> None:
         """Once so many more bytes have passed, in both directions together, reset all connections and become a black hole."""
+        self._drop_at_bytes = self.up.bytes + self.down.bytes + size
 
-        def do() -> None:
-            self._drop_at_bytes = self.up.bytes + self.down.bytes + size
-
-        self._do(do)
-
+    @_on_loop
     def reset(self) -> None:
         """Send a RST to both ends of each connection; new connections work."""
-        self._do(self._reset_all)
+        self._reset_all()
 
+    @_on_loop
     def black_hole(self) -> None:
         """Stop all bytes without notice to either end. They arrive after heal(), in order, as TCP repeats them."""
-        self._do(lambda: self._hold(self.up, self.down))
+        self._hold()
 
-    def one_way(self, dead: Literal["up", "down"]) -> None:
-        """As black_hole, for one direction only."""
-        self._do(lambda: self._hold(self.up if dead == "up" else self.down))
+    @_on_loop
+    def half_open(self) -> None:
+        """End each open connection for the broker, which publishes the will; the agent learns of it only at heal(). New connections work."""
+        for pair in self._pairs:
+            pair.drop_broker()
 
-    def half_open(self, believer: Side = "agent") -> None:
-        """End each open connection for one end; the other end, the believer, learns of it only when heal() resets it.
-
-        believer: "agent": the broker sees the end and publishes the will; "broker": the broker goes on serving a client that is gone.
-        New connections work.
-        """
-
-        def do() -> None:
-            for pair in self._pairs:
-                pair.forget_other(believer)
-
-        self._do(do)
-
+    @_on_loop
     def heal(self) -> None:
         """End all faults; half-open connections, and those that began in a black hole, are reset."""
-
-        def do() -> None:
-            self._refusing = False
-            for lane in (self.up, self.down):
-                lane.latency_s = lane.rate_bytes_s = 0.0
-                lane.passable.set()
-            for pair in [pair for pair in self._pairs if pair.half or pair.broker is None]:
-                pair.reset()
-
-        self._do(do)
+        self._refusing = False
+        for lane in (self.up, self.down):
+            lane.latency_s = lane.rate_bytes_s = 0.0
+            lane.passable.set()
+        for pair in [pair for pair in self._pairs if pair.half or pair.broker is None]:
+            pair.reset()
 
     # -- on the loop -----------------------------------------------------------------------------
 
@@ -197,20 +185,14 @@ class ProxyLink:
         while self._pairs:
             await asyncio.sleep(0.005)
 
-    def _do(self, what: Callable[[], None]) -> None:
-        async def run() -> None:
-            what()
-
-        self._proxy.call(run())
-
-    def _hold(self, *lanes: ProxyLane) -> None:
-        for lane in lanes:
+    def _hold(self) -> None:
+        for lane in (self.up, self.down):
             lane.passable.clear()
 
     def _on_passed(self) -> None:
         if self._drop_at_bytes is not None and self.up.bytes + self.down.bytes >= self._drop_at_bytes:
             self._drop_at_bytes = None
-            self._hold(self.up, self.down)
+            self._hold()
             self._reset_all()
 
     def _reset_all(self) -> None:
@@ -279,7 +261,7 @@ class Pair:
         ended = asyncio.ensure_future(self._ended.wait())
         try:
             await asyncio.wait([*pumps, ended], return_when=asyncio.FIRST_COMPLETED)
-            if self.half:  # the believer stays connected until heal(), even if a pump has ended
+            if self.half:  # the agent stays connected until heal(), even if a pump has ended
                 await self._ended.wait()
             elif not self.dead:
                 for _, writer in (self.agent, self.broker):
@@ -299,12 +281,12 @@ class Pair:
                     _abort(end[1])
         self._ended.set()
 
-    def forget_other(self, believer: Side) -> None:
-        """Send a RST to the other end than the believer."""
+    def drop_broker(self) -> None:
+        """Send a RST to the broker alone."""
         if self.dead or self.broker is None:
             return
         self.half = True
-        _abort((self.broker if believer == "agent" else self.agent)[1])
+        _abort(self.broker[1])
 
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, lane: ProxyLane) -> None:
         """Pass one direction on: read, wait for the lane, write; ends after the reader's end, once all bytes are delivered."""

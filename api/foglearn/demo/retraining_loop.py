@@ -24,6 +24,7 @@ from fog_common.wire.api.requests import ReadJob, ReadLoops, ReadModel
 from fog_common.wire.api.retraining import UNDER_WAY, Cycle, LoopList
 from fog_common.wire.api.serving import ServerShown
 from fog_common.wire.api.states import ENDED
+from fog_learning.core.arrays import Array
 from fog_learning.data import Dataset, NoData, load_dataset
 from foglearn.client import Client
 from foglearn.files import fetch_into
@@ -32,8 +33,6 @@ from foglearn.job_polling import checked_end, poll
 from foglearn.jobfile import checked_spec
 from foglearn.loops import read_loop, submit_loop
 from foglearn.submission import serving_job, start_serving, submit
-
-Array = np.ndarray[Any, Any]
 
 LABELS: Final = 2000
 WINDOW: Final = 500

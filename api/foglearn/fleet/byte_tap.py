@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 
-from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Received
+from fog_common.bus.base import BrokerConfig, BusEvent, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.errors import WireError
 from fog_common.wire import topics
@@ -22,25 +22,22 @@ class Tap:
         self.frames = dict.fromkeys(PLANES, 0)
         self.strays = 0
         """Payload bytes of other sites' own traffic, which should not reach this broker."""
-        self.connected = False
         self._site = site
         self._bus = MqttBus(broker, f"tap-{secrets.token_hex(4)}", self._event)
         self._bus.subscribe(f"{topics.PREFIX}/{fleet}/#", qos=0)
         self._bus.start()
 
     def _event(self, event: BusEvent) -> None:
-        match event:
-            case Connected():
-                self.connected = True
-            case Received(topic, payload):
-                try:
-                    plane, scope, *_ = topics.parse(topic)
-                except WireError:
-                    return
-                self.bytes[plane] += len(payload)
-                self.frames[plane] += 1
-                if plane in ("d2d", "cast") and scope not in (self._site, topics.ALL_SITES):
-                    self.strays += len(payload)
+        if not isinstance(event, Received):
+            return
+        try:
+            plane, scope, *_ = topics.parse(event.topic)
+        except WireError:
+            return
+        self.bytes[plane] += len(event.payload)
+        self.frames[plane] += 1
+        if plane in ("d2d", "cast") and scope not in (self._site, topics.ALL_SITES):
+            self.strays += len(event.payload)
 
     def close(self) -> None:
         self._bus.close()

@@ -17,10 +17,10 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
 import msgspec
+import psutil
 
 from fog_agent.daemon.supervised_job import exit_reason
 from fog_common.bus.base import BrokerConfig
@@ -37,14 +37,12 @@ from fog_common.system.ports import free_port
 from fog_common.wire.api.requests import ListNodes
 from fog_common.wire.api.states import ONLINE
 from foglearn.client import Client
+from foglearn.fleet import mosquitto
 from foglearn.fleet.broker import Broker
 from foglearn.fleet.byte_tap import Tap
 from foglearn.fleet.identities import Identities
 from foglearn.keys import read_key, write_new_key
 from foglearn.settings import Settings
-
-if TYPE_CHECKING:
-    import psutil
 
 CLOUD_NODE: Final = "cloud-1"
 LAST_LINES: Final = 3
@@ -127,7 +125,7 @@ class LocalFleet:
             raise
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(self, *error: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -167,8 +165,6 @@ class LocalFleet:
         return {node: (self.tier_of(node), self.site_of(node)) for node in (CLOUD_NODE, *self.agents)}
 
     def _start_sites(self) -> None:
-        from foglearn.fleet import mosquitto
-
         at = self.broker_config
         if not self.sites:
             return
@@ -284,19 +280,10 @@ class LocalFleet:
 
     # -- processes -------------------------------------------------------------------------
 
-    def spawn(self, name: str, command: list[str], **options: Any) -> None:
-        log = open(self.folder / f"{name}.log", "ab")  # noqa: SIM115 - the child keeps it
-        stdin = options.pop("stdin", subprocess.DEVNULL)
-        with log:
-            self.processes[name] = subprocess.Popen(
-                tethered(*command),
-                stdin=stdin,
-                stdout=log,
-                stderr=log,
-                env=environment(OMP_NUM_THREADS="1", PYTHONUNBUFFERED="1"),
-                start_new_session=True,
-                **options,
-            )
+    def spawn(self, name: str, command: list[str], stdin: int = subprocess.DEVNULL) -> None:
+        env = environment(OMP_NUM_THREADS="1", PYTHONUNBUFFERED="1")
+        with open(self.folder / f"{name}.log", "ab") as log:
+            self.processes[name] = subprocess.Popen(tethered(*command), stdin=stdin, stdout=log, stderr=log, env=env, start_new_session=True)
 
     def kill(self, name: str, signum: int = signal.SIGKILL, wait_s: float = 10.0) -> None:
         process = self.processes.pop(name)
@@ -313,8 +300,6 @@ class LocalFleet:
 
     def workers_of(self, node: str) -> list[int]:
         """Process ids of the node's workers: children of its daemon except the short ones, and forks of the spawner that hold its files."""
-        import psutil
-
         pids: list[int] = []
         with contextlib.suppress(psutil.NoSuchProcess):
             pids += [child.pid for child in psutil.Process(self.processes[node].pid).children(recursive=True) if not _is_short(child)]
@@ -331,8 +316,7 @@ class LocalFleet:
 
     def worker_log(self, node: str, job: str) -> str:
         """Log of the job's workers on a node; '' without one."""
-        path = self.folder / node / "logs" / f"{job}.log"
-        return path.read_text(errors="replace") if path.exists() else ""
+        return self.log(f"{node}/logs/{job}")
 
     # -- waiting ---------------------------------------------------------------------------
 
@@ -396,8 +380,6 @@ class _Notes:
 
 def _is_short(process: psutil.Process) -> bool:
     """Whether a child of a daemon reads a data set, opens sealed pieces, or has just ended."""
-    import psutil
-
     try:
         return not {"fog_learning.data.contents", "fog_agent.daemon.node.unsealing"}.isdisjoint(process.cmdline())
     except psutil.NoSuchProcess:
@@ -405,8 +387,6 @@ def _is_short(process: psutil.Process) -> bool:
 
 
 def _open_files(process: psutil.Process) -> list[Any]:
-    import psutil
-
     try:
         return list(process.open_files())
     except (psutil.NoSuchProcess, psutil.ZombieProcess):

@@ -7,18 +7,13 @@ from typing import Annotated
 import typer
 
 from fog_common.wire.api.requests import ReadAudit
-from fogctl.session import Session, command
+from fogctl.session import Session
 from fogctl.show.output import moment
-
-
-def register(app: typer.Typer) -> None:
-    command(app, "audit")(audit)
 
 
 def audit(session: Session, lines: Annotated[int, typer.Option(min=1, max=5000, help="Number of recent entries to show.")] = 100) -> None:
     """Show the audit log of requests that changed something or were refused, oldest first."""
-    with session.client() as client:
-        body = client.ask(ReadAudit(lines))
+    body = session.ask(ReadAudit(lines))
     rows = [
         (
             moment(entry.at),

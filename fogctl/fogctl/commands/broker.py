@@ -4,11 +4,17 @@ from __future__ import annotations
 
 import os
 import shlex
+import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from fog_common.errors import ConfigError
+from fog_common.ids import CLOUD_SITE, TIERS, checked_id
+from fog_common.wire.api.access_control import ROLES
+from fog_common.wire.api.requests import ReadRevoked
+from fog_common.wire.topics import ALL_SITES
 from fogctl.commands.devices import topic_lines
 from fogctl.session import Session, command
 
@@ -86,8 +92,6 @@ def init(
 
     In a folder that was set up without TLS, the command adds TLS. The old listener stays open until you pass --close-plain.
     """
-    from fog_common.errors import ConfigError
-    from fog_common.ids import checked_id
     from foglearn.fleet.broker_folder import COORDINATOR_FILE, DEFAULT_FLEET, Member, Plain, cluster_in, fleet_in, members_in, write
 
     if insecure and close_plain:
@@ -141,12 +145,9 @@ def crl(
     session: Session, out: Annotated[Path, typer.Argument(metavar="FILE", help="File to write, such as revoked.crl next to mosquitto.conf.")]
 ) -> None:
     """Write the certificate revocation list, for brokers whose users the coordinator cannot manage."""
-    from fog_common.errors import ConfigError
     from fog_common.system.credentials import write_whole
-    from fog_common.wire.api.requests import ReadRevoked
 
-    with session.client() as client:
-        body = client.ask(ReadRevoked())
+    body = session.ask(ReadRevoked())
     try:
         write_whole(out, body.pem, secret=False)
         out.chmod(0o644)
@@ -162,8 +163,6 @@ def crl(
 
 
 def _folder(out: Path | None, install: bool) -> Path:
-    from fog_common.errors import ConfigError
-
     if install:
         from foglearn.fleet.services import FOLDER, check_machine
 
@@ -196,9 +195,6 @@ def _confinement(folder: Path) -> list[str]:
 
 
 def _operator(text: str) -> Member:
-    from fog_common.errors import ConfigError
-    from fog_common.ids import checked_id
-    from fog_common.wire.api.access_control import ROLES
     from foglearn.fleet.broker_folder import Member
 
     name, _, role = text.partition(":")
@@ -208,8 +204,6 @@ def _operator(text: str) -> Member:
 
 
 def _agent(text: str) -> Member:
-    from fog_common.errors import ConfigError
-    from fog_common.ids import CLOUD_SITE, TIERS, checked_id
     from foglearn.fleet.broker_folder import Member
 
     name, _, rest = text.partition(":")
@@ -222,10 +216,6 @@ def _agent(text: str) -> Member:
 
 
 def _site(text: str) -> tuple[str, str]:
-    from fog_common.errors import ConfigError
-    from fog_common.ids import CLOUD_SITE, checked_id
-    from fog_common.wire.topics import ALL_SITES
-
     name, _, address = text.partition(":")
     if not address or name in (CLOUD_SITE, ALL_SITES):
         raise ConfigError(f"--site {text}: expected a site other than {CLOUD_SITE} and {ALL_SITES}, and its broker's address, such as hall:10.1.0.5")
@@ -233,7 +223,6 @@ def _site(text: str) -> tuple[str, str]:
 
 
 def _device(text: str) -> Member:
-    from fog_common.ids import checked_id
     from foglearn.fleet.broker_folder import Member
 
     name, _, site = text.partition(":")
@@ -242,8 +231,6 @@ def _device(text: str) -> Member:
 
 def _program() -> str:
     """The command for mosquitto on this machine; Debian installs it outside a user's PATH."""
-    import shutil
-
     from foglearn.fleet.broker import find_mosquitto
 
     return "mosquitto" if shutil.which("mosquitto") else find_mosquitto() or "mosquitto"
@@ -253,8 +240,6 @@ def _enterable(folder: Path) -> None:
     """ConfigError, as root, if mosquitto's own user cannot enter the folder: mosquitto changes to it before it reads password file and ACL."""
     if os.geteuid() != 0:
         return
-    from fog_common.errors import ConfigError
-
     if closed := [place for place in (folder, *folder.parents) if place.exists() and not place.stat().st_mode & 0o001]:
         raise ConfigError(
             f"{closed[-1]} cannot be read by the user mosquitto, which a broker switches to when root starts it; choose --out /etc/foglearn"

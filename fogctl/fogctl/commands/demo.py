@@ -20,11 +20,14 @@ from fog_common.errors import ConfigError, FogError
 from fog_common.privacy.error_bar import metric_names
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.json_form import shown
+from fogctl.commands.serving import VERB
 from fogctl.commands.ui import WriteOption, opened, require_server
 from fogctl.jobfile import AllowOption, NameOption, SetOption, read_spec
-from fogctl.session import Session, command
+from fogctl.session import Session
+from fogctl.show.output import aligned, size
 from fogctl.stopping import stoppable
 from foglearn.bundled_files import examples_folder
+from foglearn.job_polling import checked_end
 
 if TYPE_CHECKING:
     from fogctl.web.server import WebServer
@@ -36,77 +39,71 @@ FOG: Final = examples_folder() / "fog.yaml"
 """The default job with --sites."""
 
 
-def register(app: typer.Typer) -> None:
-    @command(app, "demo", connects=False)
-    def demo(
-        session: Session,
-        job: Annotated[Path | None, typer.Option("--job", metavar="FILE", help="Job file (default: the job in examples/digits.yaml).")] = None,
-        name: NameOption = None,
-        sets: SetOption = None,
-        agents: Annotated[
-            int | None, typer.Option("--agents", min=1, max=64, help="Number of nodes with data (default: as many as the job names, otherwise 4).")
-        ] = None,
-        seed: Annotated[int | None, typer.Option("--seed", help="Override the job's seed.")] = None,
-        sites: Annotated[int, typer.Option("--sites", min=0, max=16, help="Number of sites. Each has its own broker, bridged to the cloud's.")] = 0,
-        unequal: Annotated[bool, typer.Option("--unequal", help="Slow down one agent, and give another a bad link.")] = False,
-        broker: Annotated[
-            str, typer.Option("--broker", help="Broker to start: mosquitto, embedded, or auto (mosquitto if it is installed and starts).")
-        ] = "auto",
-        details: Annotated[
-            bool, typer.Option("--details", help="Add predicted costs, and bytes by formula and as the paper counts them, to the summary.")
-        ] = False,
-        out: Annotated[
-            Path | None, typer.Option("--out", metavar="DIR", help="Write the result to this folder, as `fogctl job result` does.")
-        ] = None,
-        keep: Annotated[bool, typer.Option("--keep", help="Keep the temporary folder with the state, the logs and the result.")] = False,
-        stay: Annotated[bool, typer.Option("--stay", help="Keep the fleet running until Ctrl-C, so that you can try other commands on it.")] = False,
-        ui: Annotated[bool, typer.Option("--ui", help="Show the fleet in a browser while it trains. Implies --stay.")] = False,
-        write: WriteOption = False,
-        allow_model: AllowOption = None,
-    ) -> None:
-        """Train with several agents on this machine, through a real MQTT broker."""
-        from fog_agent.shared.config import text_path
-        from fog_learning.core.registry import method_of
-        from fog_learning.validation.job_reader import job_from
-        from fogctl.show.written import written_lines
-        from foglearn.jobfile import refuse_registered, without_labels
-        from foglearn.result import check_folder, fetch
+def demo(
+    session: Session,
+    job: Annotated[Path | None, typer.Option("--job", metavar="FILE", help="Job file (default: the job in examples/digits.yaml).")] = None,
+    name: NameOption = None,
+    sets: SetOption = None,
+    agents: Annotated[
+        int | None, typer.Option("--agents", min=1, max=64, help="Number of nodes with data (default: as many as the job names, otherwise 4).")
+    ] = None,
+    seed: Annotated[int | None, typer.Option("--seed", help="Override the job's seed.")] = None,
+    sites: Annotated[int, typer.Option("--sites", min=0, max=16, help="Number of sites. Each has its own broker, bridged to the cloud's.")] = 0,
+    unequal: Annotated[bool, typer.Option("--unequal", help="Slow down one agent, and give another a bad link.")] = False,
+    broker: Annotated[
+        str, typer.Option("--broker", help="Broker to start: mosquitto, embedded, or auto (mosquitto if it is installed and starts).")
+    ] = "auto",
+    details: Annotated[
+        bool, typer.Option("--details", help="Add predicted costs, and bytes by formula and as the paper counts them, to the summary.")
+    ] = False,
+    out: Annotated[Path | None, typer.Option("--out", metavar="DIR", help="Write the result to this folder, as `fogctl job result` does.")] = None,
+    keep: Annotated[bool, typer.Option("--keep", help="Keep the temporary folder with the state, the logs and the result.")] = False,
+    stay: Annotated[bool, typer.Option("--stay", help="Keep the fleet running until Ctrl-C, so that you can try other commands on it.")] = False,
+    ui: Annotated[bool, typer.Option("--ui", help="Show the fleet in a browser while it trains. Implies --stay.")] = False,
+    write: WriteOption = False,
+    allow_model: AllowOption = None,
+) -> None:
+    """Train with several agents on this machine, through a real MQTT broker."""
+    from fog_agent.shared.config import text_path
+    from fog_learning.core.registry import method_of
+    from fog_learning.validation.job_reader import job_from
+    from fogctl.show.written import written_lines
+    from foglearn.jobfile import refuse_registered, without_labels
+    from foglearn.result import check_folder, fetch
 
-        if broker not in {"auto", "mosquitto", "embedded"}:
-            raise ConfigError(f"--broker: expected auto, mosquitto or embedded, got {broker!r}")
-        if write and not ui:
-            raise ConfigError("--write is for the web page; add --ui")
-        if ui:
-            require_server()
-        check_folder((out or Path()).expanduser())
-        text_path(tempfile.gettempdir(), "TMPDIR")
-        folder = Path(tempfile.mkdtemp(prefix="foglearn-demo-"))
-        try:
-            session.allow_methods()
-            spec = without_labels(read_spec(job or (FOG if sites else DIGITS), name=name, sets=sets, seed=seed))
-            refuse_registered(spec)
-            require_extra("demo", "sqlalchemy", "numpy" if spec.get("learner") else "torch", purpose="the demo")
-            count = agents or spec["nodes"]["count"] or 4
-            with stoppable(), run_demo(session, folder, spec, count, broker, sites, details, unequal, allow_model or (), ui, write) as ran:
-                fleet, data, lines = ran
-                if out is not None:
-                    with fleet.patient_client(session.out.note) as client:
-                        data["result"] = fetch(client, data["job"], out.expanduser())
-                    lines += written_lines(data["result"])
-                lines += [f"kept in {folder}"] if keep else []
-                if stay or ui:
-                    _stay(session, fleet, spec["name"] if method_of(job_from(spec)).gives_model else "", data, lines)
-                    return
-            session.out.result(data, lines)
-        finally:
-            if not keep:
-                shutil.rmtree(folder, ignore_errors=True)
+    if broker not in {"auto", "mosquitto", "embedded"}:
+        raise ConfigError(f"--broker: expected auto, mosquitto or embedded, got {broker!r}")
+    if write and not ui:
+        raise ConfigError("--write is for the web page; add --ui")
+    if ui:
+        require_server()
+    check_folder((out or Path()).expanduser())
+    text_path(tempfile.gettempdir(), "TMPDIR")
+    folder = Path(tempfile.mkdtemp(prefix="foglearn-demo-"))
+    try:
+        session.allow_methods()
+        spec = without_labels(read_spec(job or (FOG if sites else DIGITS), name=name, sets=sets, seed=seed))
+        refuse_registered(spec)
+        require_extra("demo", "sqlalchemy", "numpy" if spec.get("learner") else "torch", purpose="the demo")
+        count = agents or spec["nodes"]["count"] or 4
+        with stoppable(), run_demo(session, folder, spec, count, broker, sites, details, unequal, allow_model or (), ui, write) as ran:
+            fleet, data, lines = ran
+            if out is not None:
+                with fleet.patient_client(session.out.note) as client:
+                    data["result"] = fetch(client, data["job"], out.expanduser())
+                lines += written_lines(data["result"])
+            lines += [f"kept in {folder}"] if keep else []
+            if stay or ui:
+                _stay(session, fleet, spec["name"] if method_of(job_from(spec)).gives_model else "", data, lines)
+                return
+        session.out.result(data, lines)
+    finally:
+        if not keep:
+            shutil.rmtree(folder, ignore_errors=True)
 
 
 def _stay(session: Session, fleet: LocalFleet, model: str, data: dict[str, Any], lines: list[str]) -> None:
     """Print the result, and wait for a signal. model: '' if the job gives none to the registry. JobFailed if a process of the fleet ends."""
-    from fogctl.commands.serving import VERB
-
     address = f"{fleet.broker_config.host}:{fleet.broker_config.port}"
     commands = [f"  export FOGLEARN_BROKER={address}", f"  fogctl {VERB} {model} --on tier=edge" if model else f"  fogctl job result {data['job']}"]
     commands += ["to submit your own training code there, also:", f"  export FOGLEARN_SIGNING_KEY={shlex.quote(str(fleet.signing_key))}"]
@@ -133,7 +130,6 @@ def run_demo(
 ) -> Iterator[tuple[LocalFleet, dict[str, Any], list[str]]]:
     """Run a job on a local fleet; gives (the fleet, data for --json, closing table for a person). JobFailed with the job's reason, ConfigError for a
     job or options that the fleet cannot serve."""
-    from fog_common.errors import ConfigError
     from fog_learning.job.base_weights import with_local_weights
     from fog_learning.models.groups import check_fleet
     from fog_learning.validation.job_reader import job_from
@@ -141,7 +137,6 @@ def run_demo(
     from fogctl.watching import follow
     from foglearn.demo.unequal_fleet import WORDS, UnequalFleet
     from foglearn.fleet.local_fleet import LocalFleet
-    from foglearn.job_polling import checked_end
     from foglearn.submission import submit
 
     out = session.out
@@ -210,8 +205,6 @@ def _page(session: Session, fleet: LocalFleet, user: str, write: bool) -> Iterat
 
 def check_nodes(spec: dict[str, Any], places: dict[str, tuple[str, str]]) -> None:
     """ConfigError for a job whose `nodes` the demo's fleet can never provide. places: node -> (tier, site)."""
-    from fog_common.errors import ConfigError
-
     nodes = spec["nodes"]
     names, tiers, sites, count = nodes["select"]["names"], nodes["select"]["tier"], nodes["select"]["site"], nodes["count"]
     there = ", ".join(f"{name} ({tier}, {site})" for name, (tier, site) in places.items())
@@ -226,8 +219,6 @@ def check_nodes(spec: dict[str, Any], places: dict[str, tuple[str, str]]) -> Non
 
 def broker_lines(counts: dict[str, dict[str, int]]) -> list[str]:
     """Payload bytes through each broker, by plane, as lines for a person; [] for a single broker."""
-    from fogctl.show.output import aligned, size
-
     if len(counts) < 2:
         return []
     planes = ("d2d", "to", "cast", "node", "ctl")

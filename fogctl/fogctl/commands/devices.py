@@ -40,17 +40,14 @@ def revoke(session: Session, names: DeviceNames) -> None:
 
     A broker that was set up by `fogctl broker init` also blocks them until `fogctl device add` is run again.
     """
-    question = RevokeDevices(_checked(names))
-    with session.client() as client:
-        body = client.ask(question)
+    body = session.ask(RevokeDevices(_checked(names)))
     session.out.result(body, [f"{_named(body)}: revoked", *_unreached(body)])
 
 
 @command(app, "list")
 def list_(session: Session) -> None:
     """List all devices, and the nodes that have the right `infer`."""
-    with session.client() as client:
-        body = client.ask(ListDevices())
+    body = session.ask(ListDevices())
     rows = [(each.name, each.site, "node" if each.node else "device", "yes" if each.infer else "revoked") for each in body.devices]
     session.out.table(body, ("name", "site", "kind", "may send requests"), rows, "no devices yet: `fogctl device add NAME --site SITE`")
 

@@ -6,11 +6,7 @@ from typing import Annotated
 
 import typer
 
-from fogctl.session import Session, command
-
-
-def register(app: typer.Typer) -> None:
-    command(app, "docs", connects=False)(docs)
+from fogctl.session import Session
 
 
 def docs(

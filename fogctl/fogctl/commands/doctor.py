@@ -7,16 +7,17 @@ import sys
 import time
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Final
 
-import typer
+from msgspec.structs import replace
 
 from fog_common.errors import FogError, Refused, TooLarge, Unreachable
 from fog_common.wire.api.requests import Ping
 from fog_common.wire.clocks import utc
 from fog_common.wire.control.fragments import dropping
 from fogctl.clocks import compared
-from fogctl.session import Session, command
+from fogctl.session import Session
 
 if TYPE_CHECKING:
     from foglearn.client import Client
@@ -46,10 +47,6 @@ class Check:
     """Exit code of fogctl, if this is the first failure."""
 
 
-def register(app: typer.Typer) -> None:
-    command(app, "doctor")(doctor)
-
-
 class Unwell(FogError):
     """Some checks failed."""
 
@@ -76,7 +73,6 @@ def doctor(session: Session) -> None:
 def machine() -> Iterator[Check]:
     """Checks without a network."""
     from importlib.metadata import PackageNotFoundError, version
-    from importlib.util import find_spec
 
     bits = 64 if sys.maxsize > 2**32 else 32
     python = f"{'.'.join(map(str, sys.version_info[:3]))}, {bits} bit"
@@ -130,8 +126,6 @@ def fleet(session: Session) -> Iterator[Check]:
 
 def _cluster(settings: Settings, timeout_s: float) -> Iterator[Check]:
     """Check each node of `broker.hosts` by itself."""
-    from msgspec.structs import replace
-
     from foglearn.client import Client
 
     for endpoint in settings.broker.endpoints if settings.broker.hosts else ():

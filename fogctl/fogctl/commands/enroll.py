@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from fog_common import config
 from fog_common.errors import ConfigError, Refused, TimedOut
 from fog_common.ids import checked_id
 from fog_common.wire.api.enrolment import TicketList
 from fog_common.wire.api.requests import LONGEST_TICKET_S, EnrolNodes
 from fog_common.wire.clocks import AGREE_S, lead_text, utc
-from fogctl.session import Session, command
+from fog_common.wire.types import Tier
+from fogctl.session import Session
 from fogctl.show.output import duration
 
 if TYPE_CHECKING:
@@ -24,10 +26,6 @@ if TYPE_CHECKING:
 UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 ASK_S: Final = 0.1
 """Between two questions whether the broker has the one-time users."""
-
-
-def register(app: typer.Typer) -> None:
-    command(app, "enroll")(enroll)
 
 
 def enroll(
@@ -51,9 +49,7 @@ def enroll(
 
     Each line works once. Keep it secret until it has been used.
     """
-    from fog_common import config
     from fog_common.bus.address import misplaced
-    from fog_common.wire.types import Tier
 
     if address and (why := misplaced(address)):
         raise ConfigError(f"--address: {why.partition(';')[0]}")

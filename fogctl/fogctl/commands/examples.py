@@ -7,11 +7,8 @@ from typing import Annotated
 
 import typer
 
-from fogctl.session import Session, command
-
-
-def register(app: typer.Typer) -> None:
-    command(app, "examples", connects=False)(examples)
+from fogctl.session import Session
+from foglearn.bundled_files import write_examples
 
 
 def examples(
@@ -24,8 +21,6 @@ def examples(
     ] = False,
 ) -> None:
     """Write the bundled example jobs, Grafana dashboards and Prometheus rules to a folder."""
-    from foglearn.bundled_files import write_examples
-
     outcomes = write_examples(folder, force=force)
     data = {kind: [str(path) for path, outcome in outcomes.items() if outcome == kind] for kind in ("written", "unchanged", "kept")}
     counts = ", ".join(f"{len(paths)} {kind}" for kind, paths in data.items() if paths)

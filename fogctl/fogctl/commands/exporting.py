@@ -10,19 +10,25 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, get_args
 import typer
 from msgspec import UNSET
 
+from fog_common import config
+from fog_common.config import suggest
 from fog_common.errors import ConfigError
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.requests import ListJobs, ReadModel
 from fog_common.wire.api.states import ENDED
 from fog_common.wire.serving.deployment import Precision
+from fog_learning.job.learner import LearnerSection
+from fog_learning.job.sections import job_spec
 from fogctl.commands.jobs import AtMost
 from fogctl.commands.key import KeyOption
 from fogctl.completion import model_names
-from fogctl.jobfile import SetOption
+from fogctl.jobfile import SetOption, job_and_warnings
 from fogctl.mended_learner import mended_learner
 from fogctl.serving_job import with_selection
 from fogctl.session import Session
 from fogctl.show.output import write_note
+from fogctl.show.versions import version_lines
+from foglearn.job_polling import poll
 
 if TYPE_CHECKING:
     from foglearn.client import Client
@@ -68,12 +74,9 @@ def export(
 
     The export runs on a node that has the model's data. For a Learner, --set also changes learner.import and learner.arguments.
     """
-    from fog_common.config import suggest
     from fog_learning.models import needs_node
     from fog_learning.serving.export.plan import NO_INT8
-    from fogctl.show.versions import version_lines
     from foglearn.exporting import run_export
-    from foglearn.job_polling import poll
     from foglearn.projects import ship
 
     if unknown := [each for each in precision or () if each not in PRECISIONS]:
@@ -116,8 +119,6 @@ def export(
 
 def _export_file(session: Session, path: Path, project: Path | None, sets: Sequence[str], precisions: Sequence[str]) -> None:
     """Write the result of a Learner as ONNX, beside it."""
-    from fog_common import config
-    from fog_learning.job.learner import LearnerSection
     from fog_learning.serving.export.plan import NO_INT8
     from fog_learning.serving.results.result_file import learner_card
     from foglearn.result import write_whole
@@ -148,12 +149,10 @@ def _spec(
     client: Client, version: ModelVersion, precision: Precision, on: Sequence[str], sets: Sequence[str], learner: dict[str, Any] | None
 ) -> dict[str, Any]:
     """The job file for one precision. learner: replaces that of the version. ConfigError names the option."""
-    from fog_common import config
-    from fog_learning.job.sections import job_spec
-    from fogctl.jobfile import changed_job
     from foglearn.exporting import export_job
 
     file = export_job(client, version, precision, not on, any(text.startswith(("data.name=", "data=")) for text in sets))
     if learner is not None:
         file["model"]["learner"] = learner
-    return job_spec(changed_job(with_selection(config.Document(file, ""), on), sets=sets))
+    job, _ = job_and_warnings(with_selection(config.Document(file, ""), on), sets=sets)
+    return job_spec(job)

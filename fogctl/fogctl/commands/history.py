@@ -13,16 +13,13 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.json_form import shown_round
 from fogctl.commands.jobs import Name
-from fogctl.session import Session, command
+from fogctl.session import Session
 from fogctl.show.output import write
+from fogctl.show.servers import server_lines
+from foglearn.job_polling import brief, with_rounds
 
 if TYPE_CHECKING:
     from fogctl.loggers.base import RoundLogger
-
-
-def register(jobs: typer.Typer) -> None:
-    for verb in (history, compare, nodes, contributions):
-        command(jobs)(verb)
 
 
 def history(
@@ -38,7 +35,6 @@ def history(
 ) -> None:
     """Show the completed rounds of a job as a table or CSV, or log them to TensorBoard or MLflow."""
     from fogctl.show.history import csv_lines, history_lines, order_lines
-    from foglearn.job_polling import with_rounds
 
     logs = tensorboard is not None or mlflow is not None
     if csv and (logs or session.out.json):
@@ -64,7 +60,6 @@ def history(
 def _log(session: Session, job: str, logdir: Path | None, uri: str | None, follows: bool) -> None:
     from fogctl.loggers.base import require
     from fogctl.watching import follow
-    from foglearn.job_polling import with_rounds
 
     for extra, place in (("tensorboard", logdir), ("mlflow", uri)):
         if place is not None:
@@ -106,7 +101,6 @@ def compare(
 ) -> None:
     """Compare jobs: their results, their costs at equal quality, and the keys in which their files differ."""
     from fogctl.show.comparison import compared, comparison_lines
-    from foglearn.job_polling import with_rounds
 
     if len(set(jobs)) < 2:
         raise ConfigError("name two or more different jobs; `fogctl job list` shows them")
@@ -118,7 +112,6 @@ def compare(
 def contributions(session: Session, job: Name, csv: Annotated[bool, typer.Option("--csv", help="Print CSV at full precision.")] = False) -> None:
     """Show each node's share of what the model has gained, beside the bytes and joules that it has spent."""
     from fogctl.show.contributions import contribution_csv, contribution_lines
-    from foglearn.job_polling import brief
 
     if csv and session.out.json:
         raise ConfigError("--csv cannot be combined with --json; use a command for each")
@@ -135,9 +128,7 @@ def contributions(session: Session, job: Name, csv: Annotated[bool, typer.Option
 
 def nodes(session: Session, job: Name) -> None:
     """Show a job's nodes with data: their share of the rounds, the accuracy on their data, and their classes."""
-    from fogctl.show.servers import server_lines
     from fogctl.show.slots import slot_lines
-    from foglearn.job_polling import brief
 
     with session.client() as client:
         status = brief(client, job)

@@ -3,23 +3,16 @@
 from __future__ import annotations
 
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
 from fog_common.errors import ConfigError
 from fogctl.commands.predict import FormatOption
-from fogctl.session import Session, command
+from fogctl.session import Session
 from fogctl.show.answers import answer_lines
 
-if TYPE_CHECKING:
-    pass
-
 ID_LENGTH: Final = 100
-
-
-def register(app: typer.Typer) -> None:
-    command(app, "infer")(infer)
 
 
 def infer(

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import JobStatus, JobSummary
 from fog_common.wire.api.requests import CancelJob, ListJobs, PauseJob, ReadJob, RemoveJob, ResumeJob, StopJob
 from fog_common.wire.api.states import ENDED, QUEUED
@@ -17,7 +18,9 @@ from fogctl.commands.key import KeyOption
 from fogctl.completion import job_names
 from fogctl.jobfile import NameOption, SetOption, read_spec
 from fogctl.session import Session, command
-from fogctl.show.output import duration, error_bar_rows, named_metrics, rounds_text, write_note
+from fogctl.show.output import duration, error_bar_rows, named_metrics, rounds_text, write, write_note
+from fogctl.show.servers import asking_lines, server_lines
+from foglearn.job_polling import brief, checked_end, until_answering, until_ended, with_rounds
 
 if TYPE_CHECKING:
     from foglearn.client import Client
@@ -32,10 +35,6 @@ WaitOption = Annotated[
 AtMost = Annotated[
     float | None, typer.Option(min=0.0, metavar="SECONDS", help="Stop waiting after this long, with exit code 5. The job keeps running.")
 ]
-
-
-def register(root: typer.Typer) -> None:
-    command(root, "submit")(submit)
 
 
 def submit(
@@ -57,7 +56,6 @@ def submit(
     ] = False,
 ) -> None:
     """Validate a job file and submit it to the coordinator."""
-    from fog_common.errors import ConfigError
     from fog_learning.core.registry import METHODS
     from foglearn import submission
 
@@ -84,8 +82,7 @@ def submit(
 @command(app, "list")
 def list_(session: Session, active: Annotated[bool, typer.Option("--active", help="List only the jobs that have not ended.")] = False) -> None:
     """List all jobs, newest first."""
-    with session.client() as client:
-        body = client.ask(ListJobs(active))
+    body = session.ask(ListJobs(active))
     rows = [(job.job, job.method, job.state, rounds_text(job), str(job.nodes), _age(job, body.now), _note(job)) for job in body.jobs]
     session.out.table(body, ("job", "method", "state", "round", "nodes", "time", "note"), rows, "no jobs: `fogctl submit FILE`", ("nodes", "time"))
 
@@ -95,8 +92,7 @@ def status(session: Session, job: Name) -> None:
     """Show the state of a job and its tasks, and what it is waiting for."""
     from fogctl.show.watch import details
 
-    with session.client() as client:
-        body = client.ask(ReadJob(job))
+    body = session.ask(ReadJob(job))
     session.out.result(body, details(body))
 
 
@@ -110,8 +106,6 @@ def watch(session: Session, job: Name, at_most: AtMost = None) -> None:
 @command(app, "stop")
 def stop(session: Session, job: Name, at_most: AtMost = None) -> None:
     """Finish a job now with its current model, or stop a serving job."""
-    from foglearn.job_polling import brief
-
     with session.client() as client:
         now = brief(client, job)
         client.ask(StopJob(job))
@@ -126,9 +120,6 @@ def cancel(
     discard: Annotated[bool, typer.Option("--discard", help="End the job at once, and discard its model.")] = False,
 ) -> None:
     """Cancel a job. Its latest model is kept for `fogctl job result`."""
-    from fog_common.errors import ConfigError
-    from foglearn.job_polling import brief, until_ended
-
     with session.client() as client:
         try:
             now = brief(client, job)
@@ -164,16 +155,13 @@ def pause(session: Session, job: Name) -> None:
 
     Its checkpoints stay on the nodes, and the pause does not count against its budgets. Work since the last checkpoint is repeated later.
     """
-    with session.client() as client:
-        body = client.ask(PauseJob(job))
+    body = session.ask(PauseJob(job))
     session.out.result(body, [f"{job}: paused; `fogctl job resume {job}` resumes it"])
 
 
 @command(app, "resume")
 def resume(session: Session, job: Name, wait: WaitOption = False, at_most: AtMost = None) -> None:
     """Resume a paused job as soon as its nodes are free."""
-    from foglearn.job_polling import brief
-
     with session.client() as client:
         before = brief(client, job)
         body = client.ask(ResumeJob(job))
@@ -197,8 +185,6 @@ def remove(
 
     Its version in the registry is kept.
     """
-    from foglearn.job_polling import brief
-
     with session.client() as client:
         now = brief(client, job)
         digest = now.digest or next((model.digest for model in now.own_models if model.digest), "")
@@ -241,7 +227,6 @@ def plot(
 ) -> None:
     """Plot a job's main metrics, bytes and energy by round (needs the extra `plot`)."""
     from fogctl.show.plot import checked, draw
-    from foglearn.job_polling import with_rounds
 
     file = checked(out.expanduser())
     with session.client() as client:
@@ -252,10 +237,6 @@ def plot(
 
 def show_answering(session: Session, client: Client, job: str, at_most_s: float | None) -> None:
     """Wait until a serving job answers, then print its nodes and how to ask them."""
-    from fogctl.show.output import write
-    from fogctl.show.servers import asking_lines, server_lines
-    from foglearn.job_polling import until_answering
-
     client.on_silence = session.out.note
     try:
         status = until_answering(client, job, session.out.note, at_most_s)
@@ -272,7 +253,6 @@ def show_answering(session: Session, client: Client, job: str, at_most_s: float 
 def _follow(session: Session, client: Client, job: str, at_most_s: float | None, known: JobStatus | None = None) -> None:
     from fogctl.show.watch import summary_lines
     from fogctl.watching import follow
-    from foglearn.job_polling import checked_end
 
     client.on_silence = session.out.note
     try:

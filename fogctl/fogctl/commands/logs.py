@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -13,19 +13,14 @@ from fog_common.wire.api.jobs import JobEvent
 from fog_common.wire.api.logs import WorkerLog
 from fog_common.wire.api.requests import ReadLog, ReadWorkerLog
 from fogctl.commands.jobs import Name
-from fogctl.session import Session, command
+from fogctl.session import Session
 from fogctl.show.output import Output, moment, write, write_wrapped
-
-if TYPE_CHECKING:
-    from foglearn.job_polling import Asks
+from foglearn import job_polling
+from foglearn.job_polling import Asks, insist
 
 MOST_LINES: Final = 500
 FETCH_S: Final = 0.1
 """Pause before the coordinator is asked again whether a node has answered."""
-
-
-def register(jobs: typer.Typer) -> None:
-    command(jobs, "logs")(logs)
 
 
 def logs(
@@ -59,8 +54,6 @@ def logs(
 
 def follow_events(client: Asks, question: ReadLog, out: Output) -> None:
     """Print the events of a job until it has ended."""
-    from foglearn.job_polling import POLL_S, insist
-
     while True:
         log = insist(client, question)
         if log.events:
@@ -71,13 +64,11 @@ def follow_events(client: Asks, question: ReadLog, out: Output) -> None:
             write_wrapped(_event_line(event))
         if log.ended:
             return
-        time.sleep(POLL_S)
+        time.sleep(job_polling.POLL_S)
 
 
 def follow_worker(client: Asks, question: ReadWorkerLog, out: Output) -> None:
     """Print a worker's log until job and worker have ended. TimedOut if the job has ended and the node is absent."""
-    from foglearn.job_polling import POLL_S, insist
-
     absent = ""
     while True:
         log = insist(client, question)
@@ -92,7 +83,7 @@ def follow_worker(client: Asks, question: ReadWorkerLog, out: Output) -> None:
         if log.ended:
             return
         absent, question = log.absent, ReadWorkerLog(question.job, question.node, question.lines, log.end or question.after)
-        time.sleep(FETCH_S if log.lines else POLL_S)
+        time.sleep(FETCH_S if log.lines else job_polling.POLL_S)
 
 
 def _fetched(client: Asks, question: ReadWorkerLog, timeout_s: float) -> WorkerLog:

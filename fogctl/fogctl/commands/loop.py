@@ -41,16 +41,14 @@ def start(
 @command(app, "status")
 def status(session: Session, model: Annotated[str, typer.Argument(metavar="MODEL", help="Only the loop of this model.")] = "") -> None:
     """Show what each loop does or waits for, and its last cycles."""
-    with session.client() as client:
-        body = client.ask(ReadLoops(model))
+    body = session.ask(ReadLoops(model))
     session.out.result(body, [line for loop in body.loops for line in _lines(loop)] or ["no model has a loop; see `fogctl docs loop`"])
 
 
 @command(app, "stop")
 def stop(session: Session, model: Annotated[str, typer.Argument(metavar="MODEL", help="The model whose loop stops.")]) -> None:
     """Stop a loop, and end its cycle if one is under way. Serving and capture go on."""
-    with session.client() as client:
-        body = client.ask(StopLoop(model))
+    body = session.ask(StopLoop(model))
     session.out.result(body, _lines(body))
 
 

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
+import msgspec
 import typer
 
+from fog_common.config import describe
+from fog_common.errors import ConfigError
 from fogctl.session import Session, command
 from fogctl.show.output import aligned, literal
 
@@ -26,9 +29,6 @@ def list_(session: Session) -> None:
 @command(app, "show", connects=False)
 def show(session: Session, name: Annotated[str, typer.Argument(metavar="NAME", help="A method that `fogctl methods` lists.")]) -> None:
     """Show a method's roles and the keys of its section in the job file."""
-    import msgspec
-
-    from fog_common.errors import ConfigError
     from fog_learning.core.registry import METHODS
 
     session.allow_methods()
@@ -71,9 +71,6 @@ _SERVING = {"slot": "on every chosen node", "free": "with a cut: on the nodes th
 
 def _keys(plan: Any) -> list[dict[str, str]]:
     """The fields of a plan, each with the docstring below it."""
-    import msgspec
-
-    from fog_common.config import describe
     from fog_common.config.field_docs import field_docs
 
     about = field_docs(plan)

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
+import msgspec
 import typer
 
+from fog_common import config
+from fog_common.errors import ConfigError
 from fogctl.session import Session, command
 from fogctl.show.output import literal, size
 
@@ -48,7 +52,6 @@ def show(
     ] = None,
 ) -> None:
     """Show each block of a model with its output shape, parameters, forward FLOPs and activation bytes per example."""
-    from fog_common.errors import ConfigError
     from fog_learning.models import MODELS, NAMED, resolve_model
 
     if name in NAMED:
@@ -108,9 +111,6 @@ def init(
 
     If model.weights names this file, a node without torch can aggregate a custom model.
     """
-    import sys
-
-    from fog_common.errors import ConfigError
     from fog_learning.models import is_allowed
     from fog_learning.validation.job_reader import load_job
 
@@ -139,10 +139,6 @@ def init(
 
 def _own_facts(spec: ModelSpec) -> tuple[tuple[BlockFacts, ...], dict[str, str]]:
     """Facts of a user's own module, which may also lie in the folder in which the command runs. ConfigError without torch."""
-    import sys
-
-    from fog_common.errors import ConfigError
-
     if "" not in sys.path:
         sys.path.append("")  # last, so that a torch.py there is not taken for torch
     try:
@@ -155,8 +151,6 @@ def _own_facts(spec: ModelSpec) -> tuple[tuple[BlockFacts, ...], dict[str, str]]
 
 def _shape(text: str) -> tuple[int, ...]:
     """'1x28x28' -> (1, 28, 28)."""
-    from fog_common.errors import ConfigError
-
     parts = text.lower().split("x")
     if not 1 <= len(parts) <= 3 or not all(part.isascii() and part.isdigit() and 0 < int(part) < 100_000 for part in parts):
         raise ConfigError(f"--input {text!r} is not a shape; expected 1 to 3 sizes such as 64, or 1x28x28")
@@ -164,9 +158,6 @@ def _shape(text: str) -> tuple[int, ...]:
 
 
 def _settings(pairs: list[str]) -> dict[str, Any]:
-    from fog_common import config
-    from fog_common.errors import ConfigError
-
     values: dict[str, Any] = {}
     for pair in pairs:
         key, equals, value = pair.partition("=")
@@ -177,8 +168,6 @@ def _settings(pairs: list[str]) -> dict[str, Any]:
 
 
 def _parameters(type: Any) -> str:
-    import msgspec
-
     return " ".join(
         f"{field.name}={'(required)' if field.required else literal(field.default if field.default is not msgspec.NODEFAULT else field.default_factory())}"
         for field in msgspec.structs.fields(type)

@@ -12,7 +12,8 @@ from typing import Annotated, Final
 import typer
 
 from fog_common.errors import ConfigError
-from fogctl.session import Session, command
+from fogctl.session import Session
+from foglearn.bundled_files import examples_folder
 
 
 class Template(StrEnum):
@@ -37,10 +38,6 @@ PACKAGES: Final = {
 }
 
 
-def register(app: typer.Typer) -> None:
-    command(app, "new", connects=False)(new)
-
-
 def new(
     session: Session,
     folder: Annotated[Path, typer.Argument(metavar="NAME", help="A new or empty folder. The job is named after it.")],
@@ -51,8 +48,6 @@ def new(
 ) -> None:
     """Create a project for your own training code. It runs unchanged on sample data."""
     import yaml
-
-    from foglearn.bundled_files import examples_folder
 
     folder, (example, *names) = folder.expanduser(), SOURCES[template]
     files = {name: (examples_folder() / example / name).read_text(encoding="utf-8") for name in ("job.yaml", *names)}

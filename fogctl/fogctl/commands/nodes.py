@@ -11,6 +11,7 @@ import typer
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.ids import checked_id
 from fog_common.wire.api.access_control import RIGHTS, Right
@@ -34,8 +35,7 @@ Name = Annotated[str, typer.Argument(metavar="NODE", help="Name of the node.", a
 @command(app, "list")
 def list_(session: Session) -> None:
     """List all nodes that the coordinator knows."""
-    with session.client() as client:
-        body = client.ask(ListNodes())
+    body = session.ask(ListNodes())
     rows = [
         (
             node.node,
@@ -63,8 +63,7 @@ def list_(session: Session) -> None:
 @command(app, "show")
 def show(session: Session, node: Name) -> None:
     """Show a node's profile, workers and measurements."""
-    with session.client() as client:
-        body = client.ask(ReadNode(node))
+    body = session.ask(ReadNode(node))
     session.out.result(body, list(node_lines(body)))
 
 
@@ -74,8 +73,7 @@ def drain(session: Session, node: Name, undo: Annotated[bool, typer.Option("--un
 
     Tasks that need the node's data finish their round and then wait for the node.
     """
-    with session.client() as client:
-        body = client.ask(DrainNode(node, undo))
+    body = session.ask(DrainNode(node, undo))
     moving = f", moving {', '.join(body.moving)}" if body.moving else ""
     session.out.result(
         body, [f"{node}: takes tasks again" if undo else f"{node}: draining{moving}; `fogctl node show {node}` says what it waits for"]
@@ -107,8 +105,7 @@ def set_(
     question = SetNode(node, tier, site, *rights, dict(map(_label, label or ())) or UNSET, removed or UNSET)  # older coordinators know no labels
     if link:
         question = replace(question, link=_link_kind(link))
-    with session.client() as client:
-        body = client.ask(question)
+    body = session.ask(question)
     for key in body.labels.keys() & removed:
         session.out.note(f"{node} still has the label {key} from its agent.yaml; remove it there")
     labels = f"; labels: {_labels_text(body.labels)}" if body.labels else ""
@@ -143,8 +140,7 @@ def remove(session: Session, node: Name) -> None:
 
     Its user at the broker is kept.
     """
-    with session.client() as client:
-        body = client.ask(RemoveNode(node))
+    body = session.ask(RemoveNode(node))
     later = "it joins again if its agent starts" if body.admitted else "it is not admitted any more"
     session.out.result(body, [f"{node}: removed; {later}"])
 
@@ -171,8 +167,6 @@ def _allowed(rights: Sequence[str]) -> str:
 
 
 def _rights(option: str, names: list[str] | None) -> tuple[Right, ...]:
-    from fog_common import config
-
     return config.convert(names or [], tuple[Right, ...], key=option)
 
 

@@ -20,16 +20,13 @@ from fogctl.session import Session, command
 from fogctl.show.output import whole_table
 from fogctl.show.progress import ProgressView
 from fogctl.stopping import stoppable
+from foglearn.job_polling import checked_end
 
 if TYPE_CHECKING:
     from fog_lab.papers import Experiment, ExperimentSettings, Outcome
     from fog_sim.runs.progress import RunsProgress
 
 app = typer.Typer(no_args_is_help=True, help="Reproduce the experiments of the papers, and compare the results with theirs.")
-
-
-def register(root: typer.Typer) -> None:
-    root.add_typer(app, name="paper")
 
 
 @command(app, "list", connects=False)
@@ -174,7 +171,6 @@ def _on_a_fleet(session: Session, spec: dict[str, Any], agents: int, sites: int)
     the job's reason."""
     from fogctl.watching import follow
     from foglearn.fleet.local_fleet import LocalFleet
-    from foglearn.job_polling import checked_end
 
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-live-") as folder,

@@ -9,18 +9,16 @@ from typing import Annotated, Final
 import typer
 
 from fog_common.wire.api.plans import DryRun, PlannedTask
+from fog_common.wire.text import listed
 from fog_learning.job.objectives import OBJECTIVES
 from fogctl.jobfile import NameOption, SetOption, read_spec
-from fogctl.session import Session, command
+from fogctl.session import Session
 from fogctl.show.output import duration, listing, size, step_time
 from fogctl.show.row_movement import planned_lines
 
+NODES_NAMED: Final = 6
 FIGURES: Final = {"flops": "speed", "op_s": "speed", "rtt_s": "round trip", "bytes_s": "link rate", "message_s": "message cost"}
-
-
-def register(app: typer.Typer) -> None:
-    rows = "; ".join(f"{row.name}: {row.help}" for row in OBJECTIVES.values())
-    command(app, "plan", epilog=f"What the job's `placement.objective` minimises: {rows}.")(plan)
+EPILOG: Final = f"What the job's `placement.objective` minimises: {'; '.join(f'{row.name}: {row.help}' for row in OBJECTIVES.values())}."
 
 
 def plan(
@@ -90,11 +88,7 @@ def _guessed(guessed: Sequence[str]) -> str:
     nodes: dict[str, list[str]] = {}
     for node, _, figures in (text.partition(": ") for text in guessed):
         nodes.setdefault(", ".join(dict.fromkeys(FIGURES.get(name, name) for name in figures.split(", "))), []).append(node)
-    return "; ".join(f"{figures} of {_named(names)}" for figures, names in nodes.items())
-
-
-def _named(nodes: Sequence[str]) -> str:
-    return ", ".join(nodes[:6]) + (f" and {len(nodes) - 6} more" if len(nodes) > 6 else "")
+    return "; ".join(f"{figures} of {listed(names, NODES_NAMED)}" for figures, names in nodes.items())
 
 
 def _tasks(tasks: Sequence[PlannedTask]) -> list[tuple[str, str, str, str]]:
@@ -105,6 +99,6 @@ def _tasks(tasks: Sequence[PlannedTask]) -> list[tuple[str, str, str, str]]:
         roles.setdefault(task.role, []).append(task)
     for role, members in roles.items():
         tiers, sites = (", ".join(sorted(names)) for names in ({member.tier for member in members}, {member.site for member in members}))
-        named = _named([member.node for member in members])
+        named = listed([member.node for member in members], NODES_NAMED)
         rows.append((role if len(members) == 1 else f"{role} x {len(members)}", named, tiers, sites))
     return rows

@@ -12,17 +12,13 @@ import typer
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
 from fogctl.commands.v1_result_options import ModelOption, ScaleOption, TrainedOnOption, supplied
-from fogctl.session import Session, command
+from fogctl.session import Session
 from fogctl.show.answers import answer_lines
 
 FormatOption = Annotated[
     list[str] | None,
     typer.Option(metavar="KEY=VALUE", help="How the table is written, where that cannot be inferred: a key of data.format, such as day_first=true."),
 ]
-
-
-def register(app: typer.Typer) -> None:
-    command(app, "predict", connects=False)(predict)
 
 
 def predict(

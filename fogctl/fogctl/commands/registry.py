@@ -4,21 +4,53 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, get_args
 
 import typer
 
 from fog_common.config import assignment
 from fog_common.errors import ConfigError
 from fog_common.wire.api.requests import ListModels, ReadModel, RemoveModel
+from fog_common.wire.serving.deployment import Precision
 from fog_common.wire.text import printable
 from fogctl.commands.exporting import VERB, export
 from fogctl.commands.key import KeyOption, key_
-from fogctl.commands.pull import ModelArgument, pull
 from fogctl.commands.v1_result_options import ModelOption, ScaleOption, TrainedOnOption, supplied
-from fogctl.completion import model_names
+from fogctl.completion import model_names, node_names
 from fogctl.session import Session, command
 from fogctl.show.versions import COLUMNS, version_cells, version_lines
+
+app = typer.Typer(no_args_is_help=True, help="Manage the versions of trained models in the registry. For architectures, see `fogctl models`.")
+ModelArgument = Annotated[str, typer.Argument(metavar="MODEL", help="NAME:N, NAME:TAG, or NAME for the latest version.", autocompletion=model_names)]
+
+
+def pull(
+    session: Session,
+    model: ModelArgument,
+    out: Annotated[Path, typer.Option(metavar="DIR", help="Folder for the files. It is created if needed.")] = Path("."),
+    onnx: Annotated[
+        bool, typer.Option("--onnx", help="Download the ONNX export, which takes raw samples. --precision, --blocks and --node imply this.")
+    ] = False,
+    precision: Annotated[str, typer.Option(metavar="|".join(get_args(Precision)), help="Precision of the weights (default: float32).")] = "",
+    blocks: Annotated[bool, typer.Option("--blocks", help="Write one file for each block and side head.")] = False,
+    node: Annotated[
+        str,
+        typer.Option(
+            "--node", metavar="NODE", help="Build this node's input scaling into the file (data.scale: per_node).", autocompletion=node_names
+        ),
+    ] = "",
+    project: Annotated[bool, typer.Option("--project", help="Also download the project folder with which a Learner was trained.")] = False,
+) -> None:
+    """Download a version: the .safetensors file for `fogctl predict`, its ONNX export, or a module's source."""
+    from foglearn import registry
+    from foglearn.result import check_folder
+
+    check_folder(out := out.expanduser())
+    with session.client() as client:
+        version, paths = registry.pull(client, model, out, onnx, precision, blocks, node)
+        if project:
+            paths.append(registry.pull_project(client, version, out))
+    session.out.result({"model": version, "files": [*map(str, paths)]}, map(str, paths), wrap=False)
 
 
 def push(
@@ -128,17 +160,13 @@ def _push_module(session: Session, file: Path, name: str, factory: str, key: Pat
     session.out.result(body, lines)
 
 
-app = typer.Typer(no_args_is_help=True, help="Manage the versions of trained models in the registry. For architectures, see `fogctl models`.")
-
-
 @command(app, "list")
 def list_(
     session: Session,
     name: Annotated[str, typer.Argument(metavar="[NAME]", help="List only the versions of this model.", autocompletion=model_names)] = "",
 ) -> None:
     """List all versions, newest first for each model."""
-    with session.client() as client:
-        body = client.ask(ListModels(name))
+    body = session.ask(ListModels(name))
     empty = "no versions: a finished job adds one, or `fogctl model push FILE`"
     session.out.table(body, COLUMNS, [*map(version_cells, body.versions)], empty, ("digest", "size", "exports", "from"))
 
@@ -146,8 +174,7 @@ def list_(
 @command(app, "show")
 def show(session: Session, model: ModelArgument) -> None:
     """Show a version's origin, its exports, and where it is deployed."""
-    with session.client() as client:
-        body = client.ask(ReadModel(model))
+    body = session.ask(ReadModel(model))
     session.out.result(body, version_lines(body))
 
 
@@ -182,6 +209,5 @@ def remove_(
     """Delete a version and its exports, unless it is tagged or still in use."""
     if not yes and not session.out.json and sys.stdin.isatty():
         typer.confirm(f"Delete {model} from the registry?", abort=True, err=True)
-    with session.client() as client:
-        body = client.ask(RemoveModel(model))
+    body = session.ask(RemoveModel(model))
     session.out.result(body, [f"{body.model} is removed"])

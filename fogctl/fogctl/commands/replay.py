@@ -10,11 +10,7 @@ import typer
 
 from fog_common.errors import ConfigError
 from fogctl.jobfile import AllowOption
-from fogctl.session import Session, command
-
-
-def register(app: typer.Typer) -> None:
-    command(app, "replay", connects=False)(replay)
+from fogctl.session import Session
 
 
 def replay(

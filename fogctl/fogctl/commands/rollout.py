@@ -4,33 +4,28 @@ from __future__ import annotations
 
 import math
 import time
-from typing import TYPE_CHECKING, Annotated, Any, Final, cast
+from typing import Annotated, Any, Final, cast
 
 import typer
 
+from fog_common import config
 from fog_common.errors import ConfigError, JobFailed, TimedOut
 from fog_common.wire.api.requests import ReadRollout, StartRollout, SteerRollout
 from fog_common.wire.api.rollouts import SETTLED, LabelGate, RolloutPolicy, RolloutStatus
 from fog_common.wire.serving.deployment import Precision
 from fogctl.completion import job_names
-from fogctl.session import Session, command
+from fogctl.session import Session
 from fogctl.show.layout import wrapped
 from fogctl.show.output import Output, listing, screen_width
+from foglearn import job_polling
+from foglearn.job_polling import Asks, brief
 
-if TYPE_CHECKING:
-    from foglearn.job_polling import Asks
-
+EPILOG: Final = "Exit codes: 0 done, 1 rolled back automatically or incomplete, 5 still in progress (for example, too few requests)."
 USUAL: Final = RolloutPolicy()
 NOTE_S: Final = 2.0
 """Time between two notes on one phase."""
 MOST_NODES: Final = 10
 """Nodes that are behind and get a line."""
-
-
-def register(root: typer.Typer) -> None:
-    command(
-        root, "rollout", epilog="Exit codes: 0 done, 1 rolled back automatically or incomplete, 5 still in progress (for example, too few requests)."
-    )(rollout)
 
 
 def _gate(metavar: str, text: str, usual: float, **limits: Any) -> Any:
@@ -78,9 +73,7 @@ def rollout(
     significance: Annotated[str | None, _gate("N%", "With --gate labels, the level of the sign test", LabelGate().significance)] = None,
 ) -> None:
     """Replace a served version, first on canary nodes and then on all, or roll back."""
-    from fog_common import config
     from foglearn.exporting import ensure_export
-    from foglearn.job_polling import brief
 
     options = {
         "canary": _ratio("--canary", "0" if breaking and canary is None else canary),
@@ -140,8 +133,6 @@ def _ratio(option: str, text: str | None) -> float | None:
 
 def _follow(client: Asks, status: RolloutStatus, out: Output, at_most_s: float | None) -> RolloutStatus:
     """The status of the rollout's end. TimedOut after at_most_s; without that, once it waits for something that may never come."""
-    from foglearn import job_polling
-
     first, noted = status, None
     try:
         while status.phase not in (None, *SETTLED):

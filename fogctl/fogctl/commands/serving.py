@@ -2,24 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
 from fogctl.commands.jobs import AtMost, show_answering
 from fogctl.jobfile import SetOption
 from fogctl.serving_job import serving_spec
-from fogctl.session import Session, command
-
-if TYPE_CHECKING:
-    pass
+from fogctl.session import Session
 
 VERB: Final = "serve"
 """Also the name of the method whose job file the command writes."""
-
-
-def register(app: typer.Typer) -> None:
-    command(app, VERB)(serve)
 
 
 def serve(

@@ -19,9 +19,10 @@ from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.json_form import shown
 from fog_learning.job.sections import MAX_NODES
 from fog_learning.training.process.terminal import breakpoints_allowed
+from fogctl.commands.demo import broker_lines, summary
 from fogctl.commands.ui import opened, require_server
 from fogctl.jobfile import AllowOption, NameOption, SetOption, read_spec
-from fogctl.session import Session, command
+from fogctl.session import Session
 from fogctl.show.output import aligned, duration, figure_text, label, listing, metric_text, size, write_note
 from fogctl.show.progress import ProgressView
 from fogctl.show.radio import radio_cells, radio_data, radio_lines
@@ -50,114 +51,104 @@ class SimResult(Struct, frozen=True):
     """Column -> text of its row among other seeds."""
 
 
-def register(app: typer.Typer) -> None:
-    @command(app, "sim", connects=False)
-    def sim(
-        session: Session,
-        job: Annotated[Path, typer.Argument(metavar="JOB", help="The job file.")],
-        name: NameOption = None,
-        sets: SetOption = None,
-        nodes: Annotated[
-            int | None,
-            typer.Option(
-                "--nodes",
-                min=1,
-                max=MAX_NODES,
-                help="Number of nodes with data, in addition to one cloud node (default: as many as the job names, otherwise 4).",
-            ),
-        ] = None,
-        topology: Annotated[
-            Path | None,
-            typer.Option("--topology", metavar="FILE", help="YAML file that lists all nodes by tier and site. Use it instead of --nodes."),
-        ] = None,
-        links: Annotated[
-            str,
-            typer.Option(
-                "--links",
-                metavar="NAME|FILE",
-                help="Model of the links: lan, wifi, lte, lte-cell, fog, sites, mobile, or a YAML file that describes links and nodes.",
-            ),
-        ] = LINKS,
-        level: Annotated[
-            Level,
-            typer.Option(
-                "--level",
-                help="With chunk, messages travel in frames of 256 KiB as in a real fleet. With message, each is one frame, which is faster "
-                "for large models on many nodes.",
-            ),
-        ] = Level.CHUNK,
-        faults: Annotated[Path | None, typer.Option("--faults", metavar="FILE", help="YAML file with a schedule of faults to inject.")] = None,
-        trace: Annotated[
-            Path | None, typer.Option("--trace", metavar="FILE", help="Write the event log to this file, one JSON object per line.")
-        ] = None,
-        out: Annotated[
-            Path | None, typer.Option("--out", metavar="DIR", help="Write the result to this folder, as `fogctl job result` does.")
-        ] = None,
-        local: Annotated[
-            bool,
-            typer.Option(
-                "--local", help="Only train, without links, times, bytes and energy. It is faster, and learns the same unless timing matters."
-            ),
-        ] = False,
-        seed: Annotated[
-            int, typer.Option("--seed", help="Seed for the differences between nodes, jitter and packet loss. The job has its own seed.")
-        ] = 0,
-        seeds: Annotated[
-            int,
-            typer.Option(
-                "--seeds", min=1, max=1000, metavar="K", help="Run K times, and increase the seeds of the fleet and the job by one each time."
-            ),
-        ] = 1,
-        parallel: Annotated[
-            int, typer.Option("--parallel", min=1, max=256, metavar="N", help="Run the seeds in N processes. The results are the same.")
-        ] = 1,
-        limit: Annotated[float, typer.Option("--limit", min=1, metavar="SECONDS", help="Give up after this many simulated seconds.")] = 86_400.0,
-        ui: Annotated[bool, typer.Option("--ui", help="Show the finished run in a browser, until Ctrl-C.")] = False,
-        allow_model: AllowOption = None,
-    ) -> None:
-        """Simulate a job on modelled machines and links.
+def sim(
+    session: Session,
+    job: Annotated[Path, typer.Argument(metavar="JOB", help="The job file.")],
+    name: NameOption = None,
+    sets: SetOption = None,
+    nodes: Annotated[
+        int | None,
+        typer.Option(
+            "--nodes",
+            min=1,
+            max=MAX_NODES,
+            help="Number of nodes with data, in addition to one cloud node (default: as many as the job names, otherwise 4).",
+        ),
+    ] = None,
+    topology: Annotated[
+        Path | None,
+        typer.Option("--topology", metavar="FILE", help="YAML file that lists all nodes by tier and site. Use it instead of --nodes."),
+    ] = None,
+    links: Annotated[
+        str,
+        typer.Option(
+            "--links",
+            metavar="NAME|FILE",
+            help="Model of the links: lan, wifi, lte, lte-cell, fog, sites, mobile, or a YAML file that describes links and nodes.",
+        ),
+    ] = LINKS,
+    level: Annotated[
+        Level,
+        typer.Option(
+            "--level",
+            help="With chunk, messages travel in frames of 256 KiB as in a real fleet. With message, each is one frame, which is faster "
+            "for large models on many nodes.",
+        ),
+    ] = Level.CHUNK,
+    faults: Annotated[Path | None, typer.Option("--faults", metavar="FILE", help="YAML file with a schedule of faults to inject.")] = None,
+    trace: Annotated[Path | None, typer.Option("--trace", metavar="FILE", help="Write the event log to this file, one JSON object per line.")] = None,
+    out: Annotated[Path | None, typer.Option("--out", metavar="DIR", help="Write the result to this folder, as `fogctl job result` does.")] = None,
+    local: Annotated[
+        bool,
+        typer.Option("--local", help="Only train, without links, times, bytes and energy. It is faster, and learns the same unless timing matters."),
+    ] = False,
+    seed: Annotated[
+        int, typer.Option("--seed", help="Seed for the differences between nodes, jitter and packet loss. The job has its own seed.")
+    ] = 0,
+    seeds: Annotated[
+        int,
+        typer.Option("--seeds", min=1, max=1000, metavar="K", help="Run K times, and increase the seeds of the fleet and the job by one each time."),
+    ] = 1,
+    parallel: Annotated[
+        int, typer.Option("--parallel", min=1, max=256, metavar="N", help="Run the seeds in N processes. The results are the same.")
+    ] = 1,
+    limit: Annotated[float, typer.Option("--limit", min=1, metavar="SECONDS", help="Give up after this many simulated seconds.")] = 86_400.0,
+    ui: Annotated[bool, typer.Option("--ui", help="Show the finished run in a browser, until Ctrl-C.")] = False,
+    allow_model: AllowOption = None,
+) -> None:
+    """Simulate a job on modelled machines and links.
 
-        Times, bytes and energy are simulated, but the training is real, and so is the accuracy.
-        """
-        from foglearn.result import check_folder
-        from foglearn.simulation import SimSetting
+    Times, bytes and energy are simulated, but the training is real, and so is the accuracy.
+    """
+    from foglearn.result import check_folder
+    from foglearn.simulation import SimSetting
 
-        if trace and seeds > 1:
-            raise ConfigError("--trace writes the log of one run; leave out --seeds")
-        if out and seeds > 1:
-            raise ConfigError("--out writes the result of one run; leave out --seeds")
-        if parallel > 1 and seeds == 1:
-            raise ConfigError("--parallel runs seeds side by side, one simulation uses one core; add --seeds K")
-        if local and (faults or trace or links != LINKS or level != Level.CHUNK):
-            raise ConfigError("--local has no links, faults or event log; leave it out, or leave out --links, --level, --faults and --trace")
-        if ui and (seeds > 1 or local):
-            raise ConfigError("--ui shows one run with its links; leave out --seeds and --local")
-        if ui:
-            require_server()
-        session.allow_methods()
-        spec = read_spec(job, name=name, sets=sets, flat=not topology)
-        check_folder((out or Path()).expanduser())
-        setting = SimSetting(spec, nodes, str(topology or ""), links, level.value, str(faults or ""), seed, limit, tuple(allow_model or ()), local)
-        worlds: list[Simulation] = []
-        with stoppable(), ProgressView() as view, open(trace, "w", encoding="utf-8") if trace else contextlib.nullcontext() as file:
-            show = partial(view.show, spec["name"])
-            with breakpoints_allowed(view.paused):
-                results = (
-                    [_simulate(setting, show, file, out, worlds.append, lambda text: write_note(f"warning: {text}"))]
-                    if seeds == 1
-                    else _by_seed(setting, tuple(session.methods()), seeds, parallel, show)
-                )
-        head = "in one process, without links:" if local else f"simulated, with links {links} at level {level}:"
-        if ui:
-            _show_page(session, worlds[0], results[0].data, [head, *results[0].lines])
-        elif seeds == 1:
-            session.out.result(results[0].data, [head, *results[0].lines])
-        else:
-            table = listing(list(results[0].cells), [list(result.cells.values()) for result in results], spare=("event log",))
-            for warning in NewWarnings().among(dict.fromkeys(text for result in results for text in result.data.get("warnings", ()))):
-                write_note(f"warning: {warning}")
-            problems = [f"problem with seed {seed + k}: {text}" for k, result in enumerate(results) for text in result.data.get("problems", ())]
-            session.out.result({"runs": [result.data for result in results]}, [head, *table, *problems])
+    if trace and seeds > 1:
+        raise ConfigError("--trace writes the log of one run; leave out --seeds")
+    if out and seeds > 1:
+        raise ConfigError("--out writes the result of one run; leave out --seeds")
+    if parallel > 1 and seeds == 1:
+        raise ConfigError("--parallel runs seeds side by side, one simulation uses one core; add --seeds K")
+    if local and (faults or trace or links != LINKS or level != Level.CHUNK):
+        raise ConfigError("--local has no links, faults or event log; leave it out, or leave out --links, --level, --faults and --trace")
+    if ui and (seeds > 1 or local):
+        raise ConfigError("--ui shows one run with its links; leave out --seeds and --local")
+    if ui:
+        require_server()
+    session.allow_methods()
+    spec = read_spec(job, name=name, sets=sets, flat=not topology)
+    check_folder((out or Path()).expanduser())
+    setting = SimSetting(spec, nodes, str(topology or ""), links, level.value, str(faults or ""), seed, limit, tuple(allow_model or ()), local)
+    worlds: list[Simulation] = []
+    with stoppable(), ProgressView() as view, open(trace, "w", encoding="utf-8") if trace else contextlib.nullcontext() as file:
+        show = partial(view.show, spec["name"])
+        with breakpoints_allowed(view.paused):
+            results = (
+                [_simulate(setting, show, file, out, worlds.append, lambda text: write_note(f"warning: {text}"))]
+                if seeds == 1
+                else _by_seed(setting, tuple(session.methods()), seeds, parallel, show)
+            )
+    head = "in one process, without links:" if local else f"simulated, with links {links} at level {level}:"
+    if ui:
+        _show_page(session, worlds[0], results[0].data, [head, *results[0].lines])
+    elif seeds == 1:
+        session.out.result(results[0].data, [head, *results[0].lines])
+    else:
+        table = listing(list(results[0].cells), [list(result.cells.values()) for result in results], spare=("event log",))
+        for warning in NewWarnings().among(dict.fromkeys(text for result in results for text in result.data.get("warnings", ()))):
+            write_note(f"warning: {warning}")
+        problems = [f"problem with seed {seed + k}: {text}" for k, result in enumerate(results) for text in result.data.get("problems", ())]
+        session.out.result({"runs": [result.data for result in results]}, [head, *table, *problems])
 
 
 def _show_page(session: Session, world: Simulation, data: dict[str, Any], lines: list[str]) -> None:
@@ -271,7 +262,6 @@ def _learning_cells(status: JobStatus) -> dict[str, str]:
 
 
 def _result(setting: SimSetting, world: Simulation, status: JobStatus, real_s: float) -> SimResult:
-    from fogctl.commands.demo import broker_lines, summary
     from fogctl.show.watch import summary_lines
 
     events, digest = world.kernel.events, world.digest.hexdigest()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import warnings
 from pathlib import Path
+from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -14,17 +15,13 @@ from fog_common.errors import ConfigError, JobFailed
 from fog_common.wire.api.json_form import shown
 from fog_learning.job.sections import MAX_NODES
 from fogctl.jobfile import AllowOption, SetOption
-from fogctl.session import Session, command
+from fogctl.session import Session
 from fogctl.show.output import duration, figure_text, label, listing, size
 from fogctl.show.progress import ProgressView
 from fogctl.stopping import stoppable
 
 if TYPE_CHECKING:
     from foglearn.sweeps import SweepRun
-
-
-def register(app: typer.Typer) -> None:
-    command(app, "sweep")(sweep)
 
 
 def sweep(
@@ -98,8 +95,6 @@ def _axis(text: str) -> tuple[str, list[Any]]:
 
 def _lines(runs: list[SweepRun], seeds: int) -> list[str]:
     """A row for each combination, with means over its seeds."""
-    from statistics import fmean, stdev
-
     figures = list({figure.name: figure for run in runs for figure in run.headline}.values())
     rows, scores = [], {}
     for at in range(0, len(runs), seeds):

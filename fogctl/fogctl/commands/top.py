@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 from msgspec import Struct
 
+from fog_common.errors import Unreachable
 from fog_common.wire.api.fleet import Top, TopJob, TopNode
 from fog_common.wire.api.json_form import shown
 from fog_common.wire.api.requests import ReadTop
 from fog_common.wire.api.states import FAILED, OFFLINE, ONLINE, RUNNING, UNKNOWN
-from fogctl.session import Session, command
+from fogctl.session import Session
 from fogctl.show.layout import PROSE, wrapped
 from fogctl.show.output import label, listing, metric_text, rounds_text, screen_width, size, state_text, visible
 from fogctl.show.servers import server_lines
@@ -39,10 +40,6 @@ JOB_SPARE: Final = ("sending", "energy so far", "budget used")
 STYLES: Final = {OFFLINE: "red", UNKNOWN: "dim", FAILED: "red"}
 
 
-def register(app: typer.Typer) -> None:
-    command(app, "top")(top)
-
-
 def top(
     session: Session,
     once: Annotated[bool, typer.Option("--once", help="Print one snapshot and exit. This is the default without a terminal.")] = False,
@@ -61,8 +58,6 @@ def top(
 
 def _live(client: Client, body: Top, interval: float) -> None:
     from rich.live import Live
-
-    from fog_common.errors import Unreachable
 
     screen, trouble = with_rates(body, None), ""
     try:

@@ -7,33 +7,30 @@ from typing import Annotated
 
 import typer
 
+from fog_common.errors import ConfigError
 from fog_common.wire.api.json_form import shown
 from fog_common.wire.api.requests import ReadTree
 from fogctl.jobfile import read_spec
-from fogctl.session import Session, command
+from fogctl.session import Session
 
 
-def register(app: typer.Typer) -> None:
-    @command(app, "topology")
-    def topology(
-        session: Session,
-        job: Annotated[str | None, typer.Argument(metavar="JOB|FILE", help="A job or a job file. Without it, the whole fleet is shown.")] = None,
-        out: Annotated[Path | None, typer.Option("--out", metavar="FILE", help="Write a diagram: .svg, or .dot for Graphviz.")] = None,
-    ) -> None:
-        """Show the tree of a job, of a job file as it would be placed now, or of the whole fleet."""
-        from fog_common.errors import ConfigError
-        from fogctl.show import draw
+def topology(
+    session: Session,
+    job: Annotated[str | None, typer.Argument(metavar="JOB|FILE", help="A job or a job file. Without it, the whole fleet is shown.")] = None,
+    out: Annotated[Path | None, typer.Option("--out", metavar="FILE", help="Write a diagram: .svg, or .dot for Graphviz.")] = None,
+) -> None:
+    """Show the tree of a job, of a job file as it would be placed now, or of the whole fleet."""
+    from fogctl.show import draw
 
-        if out is not None and out.suffix not in {".svg", ".dot"}:
-            raise ConfigError(f"--out {out}: the name must end in .svg or .dot")
-        with session.client() as client:
-            body = client.ask(_asked(job))
-        title = f"job {body.job}" if body.job else "fleet"
-        if out is not None:
-            out.write_text((draw.svg if out.suffix == ".svg" else draw.dot)(body.nodes, title), encoding="utf-8")
-            session.out.result({**shown(body), "file": str(out)}, [f"{title}: {len(body.nodes)} entries drawn in {out}"])
-        else:
-            session.out.result(body, [*draw.text(body.nodes), *body.explanation] or ["no node matches; `fogctl node list` shows all nodes"])
+    if out is not None and out.suffix not in {".svg", ".dot"}:
+        raise ConfigError(f"--out {out}: the name must end in .svg or .dot")
+    body = session.ask(_asked(job))
+    title = f"job {body.job}" if body.job else "fleet"
+    if out is not None:
+        out.write_text((draw.svg if out.suffix == ".svg" else draw.dot)(body.nodes, title), encoding="utf-8")
+        session.out.result({**shown(body), "file": str(out)}, [f"{title}: {len(body.nodes)} entries drawn in {out}"])
+    else:
+        session.out.result(body, [*draw.text(body.nodes), *body.explanation] or ["no node matches; `fogctl node list` shows all nodes"])
 
 
 def _asked(job: str | None) -> ReadTree:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+import threading
 from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
@@ -13,7 +14,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fog_common.errors import ConfigError
-from fogctl.session import Session, command
+from fog_common.wire.api.requests import Ping
+from fogctl.session import Session
 from fogctl.stopping import stoppable
 
 if TYPE_CHECKING:
@@ -22,10 +24,6 @@ if TYPE_CHECKING:
     from fogctl.web.server import Listen, WebServer
 
 WriteOption = Annotated[bool, typer.Option("--write", help="Let the web page change the fleet. Otherwise it is read-only.")]
-
-
-def register(app: typer.Typer) -> None:
-    command(app, "ui")(ui)
 
 
 def ui(
@@ -43,7 +41,6 @@ def ui(
     Everyone who has the token acts as your user, with your role.
     """
     require_server()
-    from fog_common.wire.api.requests import Ping
     from fogctl.web.gateway import ClientPool
     from fogctl.web.operations import About
     from fogctl.web.server import Listen
@@ -68,7 +65,6 @@ def require_server() -> None:
 @contextlib.contextmanager
 def opened(session: Session, gateway: Gateway, about: About, listen: Listen | None = None, browser: bool = True) -> Iterator[WebServer]:
     """Run the server, by default on a free port, and show its page if a person sits at a desktop."""
-    import threading
     import webbrowser
 
     from fogctl.web.server import Listen, WebServer

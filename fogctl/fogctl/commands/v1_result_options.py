@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from fog_common import config
 from fog_common.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -37,7 +38,6 @@ ModelOption = Annotated[
 
 def supplied(trained_on: str, scale: str, model: str) -> Supplied:
     """Parse the three options. Raises ConfigError, which names the option."""
-    from fog_common import config
     from fog_learning.serving.results.result_file import Supplied
 
     numbers = config.assignment(f"scale={scale}", "--scale")[1] if scale else None

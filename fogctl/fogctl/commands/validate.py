@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 from msgspec import UNSET
 
+from fog_common.config import Document
+from fog_learning.job.sections import job_spec
 from fogctl.jobfile import NameOption, SetOption, job_and_warnings
-from fogctl.session import Session, command
-
-if TYPE_CHECKING:
-    from fog_common.config import Document
-
-
-def register(app: typer.Typer) -> None:
-    command(app, "validate", connects=False)(validate)
+from fogctl.session import Session
 
 
 def validate(
@@ -27,7 +22,6 @@ def validate(
 ) -> None:
     """Check a job file, as far as that is possible without the nodes."""
     from fog_learning.core.registry import method_of
-    from fog_learning.job.sections import job_spec
     from fog_learning.models import model_name
     from fog_learning.validation.job_reader import rounds_of
     from foglearn.jobfile import read_document

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 import torch
 
 from fog_common.errors import ConfigError
+from fog_learning.core.arrays import Array
 from fog_learning.data import Columns
 from fog_learning.data.arrays import for_torch, holds
 from fog_learning.data.requests.prediction_inputs import Asked, load_asked, matched
@@ -22,9 +23,6 @@ from fog_learning.serving.results.result_file import Supplied, assumptions
 from fogctl.prediction.media_rows import asked_media
 from fogctl.prediction.raw_rows import posted_rows, served_form
 from fogctl.prediction.request_rows import WHOLE, anomaly_answers, fitting_rows, posted_request, row_answers, source_files
-
-if TYPE_CHECKING:
-    Array = np.ndarray[Any, Any]
 
 BATCH: Final = 512
 MEDIA_BATCH: Final = 8

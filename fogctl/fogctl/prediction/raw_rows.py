@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from math import isnan
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from msgspec.structs import replace as changed
@@ -14,6 +14,7 @@ from msgspec.structs import replace as changed
 from fog_common.errors import ConfigError
 from fog_common.wire.data.inputs import InputColumn
 from fog_common.wire.serving.deployment import Signature, TensorSpec
+from fog_learning.core.arrays import Array
 from fog_learning.data import Columns
 from fog_learning.data.requests.prediction_inputs import Asked, asked_values, load_asked
 from fog_learning.data.requests.served_columns import column_inputs, served_columns
@@ -21,9 +22,6 @@ from fog_learning.data.tables.dataset import texts_of
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.messages import InferTensors
 from foglearn.prediction import input_arrays
-
-if TYPE_CHECKING:
-    Array = np.ndarray[Any, Any]
 
 
 def takes_raw_rows(signature: Signature) -> bool:

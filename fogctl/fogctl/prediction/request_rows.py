@@ -12,7 +12,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 import numpy as np
@@ -23,6 +23,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.data.inputs import InputColumn
 from fog_common.wire.data.media import TextInput
 from fog_common.wire.serving.deployment import Signature
+from fog_learning.core.arrays import Array
 from fog_learning.data import Columns
 from fog_learning.data.images.folders import IMAGE_SUFFIXES
 from fog_learning.data.requests.prediction_inputs import Asked, load_asked
@@ -30,9 +31,6 @@ from fog_learning.data.requests.served_columns import fits
 from fog_learning.data.tables.column_roles import listed
 from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.inference.scores import softmax
-
-if TYPE_CHECKING:
-    Array = np.ndarray[Any, Any]
 
 WHOLE: Final = ""
 """In place of a source: rows that all sources see."""

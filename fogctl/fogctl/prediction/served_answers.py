@@ -5,13 +5,14 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.anomalies import ANOMALY, SCORE
 from fog_common.wire.serving.deployment import Signature, TensorSpec
+from fog_learning.core.arrays import Array
 from fog_learning.data import Columns
 from fog_learning.data.images.folders import IMAGE_SUFFIXES
 from fog_learning.data.requests.prediction_inputs import Asked, matched
@@ -27,9 +28,6 @@ from fogctl.prediction.sound_rows import SOUND_SUFFIXES, asked_sounds
 from foglearn.client import Client
 from foglearn.inference import InferenceClient
 from foglearn.prediction import ServedModel, cast, predict
-
-if TYPE_CHECKING:
-    Array = np.ndarray[Any, Any]
 
 
 def ask_served(client: Client, model: str, files: Sequence[str], node: str, id: str, deadline_s: float, format: Sequence[str] = ()) -> dict[str, Any]:

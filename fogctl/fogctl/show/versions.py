@@ -13,7 +13,7 @@ from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelDetails, ModelRow, ModelVersion
 from fog_common.wire.files.projects import pinned_project
 from fog_common.wire.serving.deployment import Export, Signature, TensorSpec
-from fog_common.wire.text import printable
+from fog_common.wire.text import listed, printable
 from fog_learning.data.requests.served_columns import column_order, some_names
 from fogctl.show.output import aligned, error_bar_rows, listing, moment, named_metrics, number, size
 
@@ -159,5 +159,4 @@ def _exits(ref: str, export: Export) -> str:
 
 
 def _some(names: Sequence[str]) -> str:
-    more = len(names) - NAMES_SHOWN
-    return ", ".join(names[:NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")
+    return listed(names, NAMES_SHOWN)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
 from fog_common.wire.api.jobs import JobStatus, RoundShown, TaskShown, WaitShown
@@ -35,6 +34,7 @@ if TYPE_CHECKING:
 BEGINNINGS: Final = {WAITING: "waiting for nodes", QUEUED: "queued", PREPARING: "workers start", RUNNING: "training begins"}
 COLUMNS_SHOWN: Final = 6
 """Headline numbers in the refreshed view."""
+ROUNDS_SHOWN: Final = 8
 WAITS_SHOWN: Final = 6
 SLOW_S: Final = 3.0
 """Length of a wait from which the plain lines mention it."""
@@ -46,10 +46,9 @@ _SECONDS = re.compile(r"\b\d+(\.\d+)? (s|min|h)\b")
 class Watch:
     """Shows the statuses of one job as they come, or none with --json."""
 
-    def __init__(self, out: Output, rounds_shown: int = 8, known: JobStatus | None = None) -> None:
+    def __init__(self, out: Output, known: JobStatus | None = None) -> None:
         """known: a status after which the plain lines begin."""
         self.out = out
-        self.rounds_shown = rounds_shown
         self._live: Live | None = None
         self._history: list[RoundShown] = []
         self._pending: list[RoundShown] = []
@@ -70,7 +69,7 @@ class Watch:
             self._live.start()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(self, *error: object) -> None:
         if self._live is not None:
             self._live.stop()
 
@@ -98,38 +97,35 @@ class Watch:
             return
         changed, self._state = status.state != self._state, status.state
         if changed and self._state not in ENDED:
-            self._say("training resumes" if self._state == RUNNING and status.paused_s else BEGINNINGS.get(self._state, self._state))
+            write("training resumes" if self._state == RUNNING and status.paused_s else BEGINNINGS.get(self._state, self._state))
         for entry in new:
             if entry.round > self._told:
-                self._say(_round_line(entry, status))
+                write(_round_line(entry, status))
         if self._state not in ENDED:
             self._say_waits(status)
             self._say_problems(status)
         elif self._state == FINISHED:  # any other end is printed as an error
-            self._say(status.line)
+            write(status.line)
             for line in problem_lines(status):
-                self._say(line)
-
-    def _say(self, line: str) -> None:
-        write(line)
+                write(line)
 
     def _say_problems(self, status: JobStatus) -> None:
         """Print each problem once, however its figures change."""
         for problem in _untold(status, [wait.what for wait in status.waits]):
             if gist(problem) not in self._problems:
                 self._problems.add(gist(problem))
-                self._say(f"problem: {problem}")
+                write(f"problem: {problem}")
 
     def _say_transfers(self, status: JobStatus) -> None:
         if status.transfers and (self._transfers_at is None or status.now >= self._transfers_at + TRANSFERS_EVERY_S):
             self._transfers_at = status.now
-            self._say("; ".join(transfer_lines(status)))
+            write("; ".join(transfer_lines(status)))
 
     def _say_serving(self, status: JobStatus, serving: ServingShown) -> None:
         """Print the job's line when a node changes; further requests alone do not count."""
         facts = repr((status.state, status.why, [(server.node, server.state, server.version) for server in serving.nodes]))
         if facts != self._said and (status.state == FINISHED or status.state not in ENDED):
-            self._say(status.line)
+            write(status.line)
         self._said = facts
 
     def _say_waits(self, status: JobStatus) -> None:
@@ -138,7 +134,7 @@ class Watch:
         text = _waits_line(slow)
         words = _SECONDS.sub("", text)
         if text and words != self._said:
-            self._say(text)
+            write(text)
         self._said = words
 
     def picture(self, status: JobStatus) -> RenderableType:
@@ -160,13 +156,13 @@ class Watch:
         table = Table(box=None, pad_edge=False, header_style="dim")
         for column in ("round", *map(label, status.headline[:COLUMNS_SHOWN]), "updates", "bytes so far", "time so far"):
             table.add_column(column, justify="right")
-        for entry in [*self._history[-self.rounds_shown :], *self._pending][-self.rounds_shown :]:
+        for entry in [*self._history[-ROUNDS_SHOWN:], *self._pending][-ROUNDS_SHOWN:]:
             figures = (metric_text(entry.numbers, figure) for figure in status.headline[:COLUMNS_SHOWN])
             table.add_row(str(entry.round), *figures, str(entry.updates), bytes_so_far(entry), duration(entry.wall_s))
         parts: list[RenderableType] = [head]
         if table.rows:
             parts.append(table)
-        if any(entry.evaluated_peer for entry in self._history[-self.rounds_shown :]):
+        if any(entry.evaluated_peer for entry in self._history[-ROUNDS_SHOWN:]):
             parts.append(visible(ONE_PEER, style="dim"))
         if status.state == FAILED:  # the error that follows has the reason
             return Group(*parts)
