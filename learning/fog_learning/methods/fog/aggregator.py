@@ -110,7 +110,7 @@ class Aggregator(Alarm, kw_only=True):
                 self.head.on_the_move()
             case Joined(peer) if peer.parent == self.me:
                 return self._after(self.head.joined(peer, now), now)
-            case Joined():
+            case Joined() if self.head.secure and self.head.secure.named:  # a trainer that has moved away may still hold shares
                 return self.head.handle(event, now)
             case Left(peer, False) if peer.parent == self.me:  # in order: Joined comes with its new instance
                 return self._after(self.head.left(peer, now), now)
