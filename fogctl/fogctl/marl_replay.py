@@ -20,8 +20,8 @@ from fog_learning.research.environments.animation.flight import record_flight
 from fog_learning.research.environments.episodes import ActingPolicy, play_episodes
 from fog_learning.research.environments.greedy import greedy_policy
 from fog_learning.research.environments.opening import open_environment
+from fog_learning.research.environments.settings import UavSettings
 from fog_learning.research.environments.spaces import Spaces
-from fog_learning.research.environments.uav_settings import UavSettings
 from fog_learning.research.marl.plan import TeamPlan
 from fogctl.show.output import aligned
 

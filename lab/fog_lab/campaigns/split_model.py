@@ -11,8 +11,8 @@ import numpy as np
 from fog_common.files.store import stored_file
 from fog_common.wire.serving.deployment import Border, ExitCounts, ExitHead, ExitTable, Export, Signature, TensorSpec
 from fog_learning.serving.exits.choice import exit_sets
-from fog_learning.serving.exits.confidence import confidence
 from fog_learning.serving.inference.messages import InferTensor
+from fog_learning.serving.inference.scores import confidence
 from fog_sim.standins.sessions import standin_outputs
 
 INPUT: Final = TensorSpec("input", "FP32", (-1, 64))

@@ -179,7 +179,7 @@ def unpacked(name: str, value: dict[str, Tensor], backend: TensorBackend, wire: 
     scale = value.get(f"{name}.scale")
     if scale is None:
         return _aligned(tensor) if aligned else tensor
-    return tensor * _rowwise(scale.to(backend.device, backend.dtype), tensor)
+    return tensor * scale.to(backend.device, backend.dtype).reshape(-1, *(1,) * (tensor.dim() - 1))
 
 
 def _decoded(coded: Tensor, shape: tuple[int, ...], wire: CutCodec) -> Tensor:
@@ -196,10 +196,6 @@ def _aligned(tensor: Tensor) -> Tensor:
     """Itself, or a copy that begins at a multiple of 64 bytes, where torch puts its own tensors: MKL sums in another order elsewhere.
     Received and restored tensors lie anywhere; with the copy, a task that moved goes on with the same losses."""
     return tensor if tensor.data_ptr() % 64 == 0 else tensor.clone()
-
-
-def _rowwise(scale: Tensor, values: Tensor) -> Tensor:
-    return scale.reshape(-1, *(1,) * (values.dim() - 1))
 
 
 def leaves(backend: TensorBackend, module: nn.Module, weights: Weights, grad: bool = True, without: Collection[str] = ()) -> dict[str, Tensor]:
@@ -257,3 +253,8 @@ def finite(loss: float, backend: TensorBackend) -> float:
     if not isfinite(loss):
         raise OpError(f"training diverged: the loss is {loss}; lower train.lr ({backend.job.train.lr:g})")
     return loss
+
+
+def slots_of(inputs: Mapping[str, Any], prefix: str) -> list[int]:
+    """The numbers N of all names PREFIXN, in order."""
+    return sorted(int(name.removeprefix(prefix)) for name in inputs if name.removeprefix(prefix).isdecimal() and name.startswith(prefix))

@@ -12,7 +12,7 @@ import pytest
 from fog_lab.papers import EXPERIMENTS, Experiment, Outcome
 from fog_lab.papers.base import Animation
 from fog_learning.research.environments.animation.flight import record_flight
-from fog_learning.research.environments.uav_settings import UavSettings
+from fog_learning.research.environments.settings import UavSettings
 from support.cli import data_of, run
 from support.runs import stopped_once
 

@@ -15,8 +15,8 @@ from fog_common.errors import ConfigError, JobFailed
 from fog_common.runtime.delivery.consent_gate import MayMove
 from fog_common.runtime.machine import Finish
 from fog_learning.job.sections import JobFile, job_spec
+from fog_learning.research.environments.settings import UavSettings
 from fog_learning.research.environments.uav import UavField
-from fog_learning.research.environments.uav_settings import UavSettings
 from fog_learning.research.marl.ops.playing import episode_seeds
 from fog_learning.research.marl.ops.replay import drawn
 from fog_learning.research.marl.plan import team_plan

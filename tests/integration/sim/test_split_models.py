@@ -14,10 +14,10 @@ from fog_common.wire.data.inputs import Scale
 from fog_common.wire.serving.deployment import ExitCounts, ExitTable
 from fog_coordinator.api.prometheus import add_serving
 from fog_learning.core.costs.demands import SERVING_BYTES
-from fog_learning.serving.exits.confidence import confidence
 from fog_learning.serving.export.files import ExportFiles
 from fog_learning.serving.export.trial_run import TrialSession
 from fog_learning.serving.inference.messages import InferAnswer
+from fog_learning.serving.inference.scores import confidence
 from fog_learning.serving.inference.split_settings import blocks_bytes
 from fogctl.show.servers import server_lines
 from support.exported import small_export

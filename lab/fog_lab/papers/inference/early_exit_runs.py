@@ -17,10 +17,10 @@ from fog_common.wire.serving.deployment import EarlyExit, TensorSpec
 from fog_learning.core.arrays import Array
 from fog_learning.data import load_dataset
 from fog_learning.serving.exits.choice import chosen_exits
-from fog_learning.serving.exits.confidence import confidence
 from fog_learning.serving.exits.table import endings
 from fog_learning.serving.export.files import BATCH_ROWS, ExportFiles
 from fog_learning.serving.export.trial_run import TrialSession
+from fog_learning.serving.inference.scores import confidence
 from fog_learning.serving.inference.segments import packed, unpacked
 from fog_learning.serving.inference.split_settings import Coding, row_bytes
 from fog_sim.costs import torch_backend

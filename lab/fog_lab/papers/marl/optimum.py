@@ -8,8 +8,8 @@ from typing import Final
 
 import numpy as np
 
+from fog_learning.research.environments.settings import UavSettings
 from fog_learning.research.environments.uav import MOVES, UavField
-from fog_learning.research.environments.uav_settings import UavSettings
 
 MOST_PLACINGS: Final = 10**6
 

@@ -19,7 +19,7 @@ from fog_learning.research.environments.animation.flight import FlightRecord, re
 from fog_learning.research.environments.episodes import play_episodes
 from fog_learning.research.environments.greedy import greedy_policy
 from fog_learning.research.environments.opening import open_environment
-from fog_learning.research.environments.uav_settings import UavSettings
+from fog_learning.research.environments.settings import UavSettings
 from fog_learning.research.marl.plan import team_plan
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from, resolve_method

@@ -20,10 +20,10 @@ from fog_learning.research.environments.settings import (
     GymnasiumSettings,
     OwnEnvironmentSettings,
     PettingZooSettings,
+    UavSettings,
 )
 from fog_learning.research.environments.spaces import Spaces
 from fog_learning.research.environments.uav import UavField
-from fog_learning.research.environments.uav_settings import UavSettings
 
 
 def open_environment(settings: EnvironmentSettings, agents: int, joint: bool = False, allowed: Sequence[str] = ()) -> Environment:

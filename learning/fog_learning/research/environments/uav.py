@@ -9,7 +9,7 @@ import numpy as np
 
 from fog_learning.core.arrays import Array
 from fog_learning.research.environments.base import Observed, Stepped
-from fog_learning.research.environments.uav_settings import HEADINGS, UavSettings
+from fog_learning.research.environments.settings import HEADINGS, UavSettings
 
 CANDIDATES: Final = 16
 """A cluster's centre is that of so many random cells which is farthest from the earlier centres."""

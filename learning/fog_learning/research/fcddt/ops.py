@@ -9,7 +9,7 @@ B rows of a front, N of all, Z values at the cut (an example's shape there).
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, Protocol, cast
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
@@ -21,6 +21,7 @@ from fog_learning.core.costs.cut_codecs import CutCodec
 from fog_learning.core.evaluation_sums import EXAMPLES
 from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import Weights
+from fog_learning.research.fcddt.messages import Plan, cut_at
 from fog_learning.research.segments import (
     Graph,
     WeightGradients,
@@ -32,6 +33,7 @@ from fog_learning.research.segments import (
     keep_untrained,
     leaves,
     packed,
+    slots_of,
     stepped,
     trained,
     unpacked,
@@ -41,25 +43,6 @@ from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.batch_size import evaluation_batch
 from fog_learning.training.local_loop import scores_of
 from fog_learning.validation.job_reader import resolve_method
-
-
-class CutPlan(Protocol):
-    """Settings of a method that cuts the model in front, trunk and perhaps tail."""
-
-    @property
-    def u_shaped(self) -> bool:
-        """The tail, the labels and the loss stay on the nodes."""
-        ...
-
-    @property
-    def frozen(self) -> bool:
-        """The front is not trained."""
-        ...
-
-    @property
-    def wire(self) -> CutCodec:
-        """Codec of activations and their gradients in transit."""
-        ...
 
 
 @dataclass(slots=True)
@@ -88,11 +71,9 @@ def split_of(backend: TensorBackend) -> Split:
     """ConfigError if the model cannot be cut there."""
     split = _splits.get(backend)
     if split is None:
-        method, settings = resolve_method(backend.job)
-        if method.segments is None:
-            raise OpError(f"method {method.name} does not cut the model")
-        plan = cast(CutPlan, settings)
-        first, end = method.segments.cut(settings, backend.models.block_names)
+        plan = resolve_method(backend.job)[1]
+        assert isinstance(plan, Plan)
+        first, end = cut_at(plan, backend.models.block_names)
         tail = backend.models.module(end, None) if plan.u_shaped else None
         trunk = backend.models.module(first, end if plan.u_shaped else None)
         front = backend.models.module(0, first)
@@ -228,7 +209,7 @@ def trunk_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], nu
 def split_apply(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """The optimiser step, in place, on the fronts' weights, with their gradients summed by slot. trunk_update of the same step follows."""
     total = Weights({name: torch.zeros_like(tensor) for name, tensor in inputs["local"].items()})
-    for slot in sorted(int(name.removeprefix("gradient")) for name in inputs if name.startswith("gradient")):
+    for slot in slots_of(inputs, "gradient"):
         _same_names(inputs[f"gradient{slot}"], total, slot)
         for name, gradient in inputs[f"gradient{slot}"].items():
             total[name].add_(gradient)
@@ -254,7 +235,7 @@ def trunk_update(backend: TensorBackend, task: str, inputs: dict[str, Any], numb
 
 def split_mean(backend: TensorBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """local = sum(examples x local{slot}) / sum(examples), summed in float64 by slot."""
-    slots = sorted(int(name.removeprefix("local")) for name in inputs)
+    slots = slots_of(inputs, "local")
     n = sum(float(numbers[f"examples{slot}"]) for slot in slots)
     like = inputs[f"local{slots[0]}"]
     mean = Weights({name: torch.zeros(tensor.shape, dtype=torch.float64) for name, tensor in like.items()})
@@ -319,7 +300,7 @@ def _evaluated(backend: TensorBackend, part: str, weights: Weights, value: Tenso
 def _union(backend: TensorBackend, inputs: dict[str, Any], numbers: Arguments) -> tuple[Graph, list[Tensor]]:
     """(the trunk's forward pass on all rows (N, Z) in the order of their slots, labels per slot: none if u_shaped)."""
     split = split_of(backend)
-    slots = sorted(int(name.removeprefix("rows")) for name in inputs if name.startswith("rows"))
+    slots = slots_of(inputs, "rows")
     rows = {slot: inputs[f"rows{slot}"] for slot in slots}
     parts = {slot: unpacked("z", value, backend, split.wire, aligned=False).detach().requires_grad_(not split.frozen) for slot, value in rows.items()}
     labels = [] if split.u_shaped else [_labels(backend, slot, value, len(parts[slot])) for slot, value in rows.items()]

@@ -19,7 +19,7 @@ from fog_learning.core.round_log import Ledger
 from fog_learning.job.ineffective_keys import Idle
 from fog_learning.job.sections import Evaluation, JobFile
 from fog_learning.models import Shape
-from fog_learning.research.environments.uav_settings import UavSettings
+from fog_learning.research.environments.settings import UavSettings
 from fog_learning.research.marl.agent import AgentTask
 from fog_learning.research.marl.costs import demands, mixer_flops, traffic
 from fog_learning.research.marl.messages import AGENT, MESSAGES, MIXER, MOST_BYTES, WORLD

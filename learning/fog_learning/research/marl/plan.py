@@ -10,9 +10,8 @@ from msgspec.structs import replace
 from fog_common.ids import Id
 from fog_common.wire.types import Ratio
 from fog_learning.job.sections import JobFile
-from fog_learning.research.environments.settings import EnvironmentSettings, joint
+from fog_learning.research.environments.settings import EnvironmentSettings, UavSettings, joint
 from fog_learning.research.environments.spaces import Spaces
-from fog_learning.research.environments.uav_settings import UavSettings
 
 MOST_AGENTS: Final = 256
 MOST_COPIES: Final = 1024

@@ -55,6 +55,15 @@ class JointTask(Machine):
     waits: str = "the junction"
     since: float = 0.0
 
+    def step(self, event: Event, now: float) -> list[Command]:
+        match event:
+            case Delivered(sender, Return() as call):
+                return self._stand(sender, call, now)
+            case Failed((what, *at), why) if what == "init" or at == [*self._at()]:
+                self._wait("the junction", now)
+                return [Send(self.junction, StepTrouble(*self._at(), self.place, f"{what} failed: {why}"))]
+        return []
+
     def waiting(self, now: float) -> Waiting | None:
         return Waiting(self.waits, since=self.since) if self.waits else None
 
@@ -115,9 +124,9 @@ class JointTask(Machine):
         assert self.weights is not None
         return Send(self.junction, Parameters(self.life, self.era, self.done, self.place, self.weights, held))
 
-    def _report_failure(self, what: str, why: str, now: float) -> list[Command]:
-        self._wait("the junction", now)
-        return [Send(self.junction, StepTrouble(*self._at(), self.place, f"{what} failed: {why}"))]
+    def _with_opt(self, refs: dict[str, Ref]) -> dict[str, Ref]:
+        assert self.weights is not None
+        return {**refs, "weights": self.weights, **({"opt": self.opt} if self.opt is not None else {})}
 
 
 class SegmentTask(JointTask):
@@ -138,8 +147,6 @@ class SegmentTask(JointTask):
                 return self._first(refs["weights"], now)
             case Rewound(_, roster, why):
                 return self._back(roster, why, now)
-            case Delivered(sender, Return() as call):
-                return self._stand(sender, call, now)
             case Delivered(_, Forward() as call) if not self.busy and self._is_now(call, self.done + 1 if self.begun else call.number):
                 self.begun, self.done = True, call.number - 1
                 self.busy = True
@@ -164,16 +171,10 @@ class SegmentTask(JointTask):
                 return [Run("segment_step", refs, ("step", *self._at()), self._numbers(), {"weights": WEIGHTS, "opt": OPT})]
             case Ran(("step", *at), refs) if at == [*self._at()]:
                 return self._finish(refs, self.loss, now)
-            case Failed((what, *at), why) if what == "init" or at == [*self._at()]:
-                return self._report_failure(str(what), why, now)
-        return []
+        return super().step(event, now)
 
     def _numbers(self) -> dict[str, float | int | str]:
         return {"segment": self.place, "step": self.done + 1}
-
-    def _with_opt(self, refs: dict[str, Ref]) -> dict[str, Ref]:
-        assert self.weights is not None
-        return {**refs, "weights": self.weights, **({"opt": self.opt} if self.opt is not None else {})}
 
     def _finish(self, refs: dict[str, Ref], loss: float, now: float) -> list[Command]:
         at = self._at()
@@ -214,8 +215,6 @@ class ViewSource(JointTask):
             case Rewound(_, roster, why):
                 self.allowed, self.paused, self.averaging = 0, False, False
                 return self._back(roster, why, now)
-            case Delivered(sender, Return() as call):
-                return self._stand(sender, call, now)
             case Delivered(_, Begin() as call) if self._is_now(call, max(call.number, self.allowed + 1)):
                 self.allowed, self.ids, self.held = call.number, call.ids, call.held
                 if self.begun:
@@ -228,10 +227,7 @@ class ViewSource(JointTask):
                 self._wait("the gradient of its features", now)
                 return [Send(self.junction, Forward(*self._at(), self.place, refs["features"]), once=True)]
             case Delivered(_, Backward(life, era, number, gradient)) if (life, era, number) == self._at() and self.graph is not None:
-                assert self.weights is not None
-                refs = {"graph": self.graph, "gradient": gradient, "weights": self.weights}
-                if self.opt is not None:
-                    refs["opt"] = self.opt
+                refs = self._with_opt({"graph": self.graph, "gradient": gradient})
                 self.graph = None
                 self._wait("", now)
                 return [Run("segment_step", refs, ("step", *self._at()), {"slot": self.place}, {"weights": WEIGHTS, "opt": OPT})]
@@ -247,9 +243,7 @@ class ViewSource(JointTask):
             case Delivered(_, MeanBranch(life, era, number, weights)) if (life, era, number + 1) == self._at() and self.averaging:
                 self.weights, self.averaging = weights, False
                 return self._send_parameters(now, averaged=True)
-            case Failed((what, *at), why) if what == "init" or at == [*self._at()]:
-                return self._report_failure(str(what), why, now)
-        return []
+        return super().step(event, now)
 
     def _forward(self, now: float) -> Run:
         assert self.weights is not None

@@ -10,7 +10,7 @@ import numpy as np
 from fog_common.wire.serving.deployment import ExitCounts, ExitTable
 from fog_learning.core.arrays import Array
 from fog_learning.serving.exits.choice import exit_sets
-from fog_learning.serving.exits.confidence import confidence
+from fog_learning.serving.inference.scores import confidence
 
 THRESHOLDS: Final = (0.9999, 0.9995, 0.999, 0.998, 0.995, 0.99, *(percent / 100 for percent in range(98, 28, -2)))
 

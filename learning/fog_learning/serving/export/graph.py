@@ -62,6 +62,14 @@ class GraphWriter:
         return value
 
 
+def parsed_model(content: bytes) -> ModelProto:
+    """Parse a file. Other content gives an empty model, which the screening refuses."""
+    try:
+        return ModelProto.FromString(content)
+    except Exception:  # the error's type depends on the build of protobuf
+        return ModelProto()
+
+
 def rows_info(name: str, element: int, shape: Shape) -> ValueInfoProto:
     """A tensor of any number of rows of this shape."""
     return helper.make_tensor_value_info(name, element, ["batch", *shape])

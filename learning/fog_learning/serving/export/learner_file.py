@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from msgspec.structs import replace
-from onnx import ModelProto
 
 from fog_learning.serving.export.files import ExportFiles, checked_file
+from fog_learning.serving.export.graph import parsed_model
 from fog_learning.serving.export.pushed import gives_probabilities, pushed_files
 from fog_learning.serving.export.trial_run import TrialSession
 
@@ -15,10 +15,7 @@ def described_files(content: bytes) -> ExportFiles:
 
     A torch module has the class that its Learner declares, whatever argmax it returns. Any other file is read like a pushed one.
     """
-    try:
-        proto = ModelProto.FromString(content)
-    except Exception:  # the screening says what is wrong
-        proto = ModelProto()
+    proto = parsed_model(content)
     if proto.producer_name != "pytorch":
         return pushed_files(content)
     files = checked_file(content)

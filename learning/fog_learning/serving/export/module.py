@@ -84,7 +84,7 @@ def write_module(
         names = module_cuts.block_names(module.eval(), spec.input_shape) or ("all",)
     except ConfigError:
         names = ("all",)
-    proto = _exported(_Tapped(module, spec.classes, names[1:]).eval(), spec)
+    proto = _exported(_Tapped(module, spec.classes, names[1:]).eval(), module_cuts.trial_examples(module, spec.input_shape, 2), spec.name)
     _compare(lambda rows: module(*rows), proto, spec, lambda size: [module_cuts.trial_examples(module, spec.input_shape, size)])
     output, *taps = _insert(writer, proto, [value])
     for name, info in zip(names, taps, strict=False):
@@ -111,7 +111,7 @@ def write_pretrained(
             rows[1:, section.max_tokens // 2 :] = NO_TOKEN
         return [rows]
 
-    proto = anonymous(exported(network, tuple(examples(2)), ({0: torch.export.Dim.DYNAMIC},), f"model {section.source}", OPSET, [INPUT]))
+    proto = _exported(network, examples(2)[0], section.source)
     _compare(lambda rows: network(*rows), proto, spec, examples, TRIAL_ROWS[:2], PRETRAINED_TOLERANCE)
     if tokenizer := read_description(find_base(section, files), section.source).tokenizer:
         writer.proto.metadata_props.add(key="tokenizer", value=tokenizer)
@@ -167,9 +167,8 @@ def _block_flops(module: nn.Module, names: tuple[str, ...], spec: ModelSpec) -> 
     return {name: (end - start) / 2 for name, (start, end) in zip(names, pairwise([*marks, counter.get_total_flops()]), strict=True)}
 
 
-def _exported(tapped: _Tapped, spec: ModelSpec) -> ModelProto:
-    example = module_cuts.trial_examples(tapped.module, spec.input_shape, 2)
-    return anonymous(exported(tapped, (example,), ({0: torch.export.Dim.DYNAMIC},), f"model {spec.name}", OPSET, [INPUT]))
+def _exported(module: nn.Module, example: Tensor, name: str) -> ModelProto:
+    return anonymous(exported(module, (example,), ({0: torch.export.Dim.DYNAMIC},), f"model {name}", OPSET, [INPUT]))
 
 
 def _compare(

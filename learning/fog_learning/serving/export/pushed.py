@@ -21,7 +21,7 @@ from fog_common.wire.text import printable
 from fog_learning.serving.export.class_output import class_output, with_first
 from fog_learning.serving.export.declarations import PREFIX, fix_input, tensor_spec
 from fog_learning.serving.export.files import ExportFiles, checked_file
-from fog_learning.serving.export.graph import OPSET, all_nodes
+from fog_learning.serving.export.graph import OPSET, all_nodes, parsed_model
 from fog_learning.serving.export.screening import screen
 from fog_learning.serving.export.trial_run import ROWS, TrialSession, drawn_inputs, independent_rows
 from fog_learning.serving.inference.scores import are_probabilities
@@ -127,10 +127,7 @@ def pushed_files(content: bytes) -> ExportFiles:
 
 
 def _with_matrices(content: bytes) -> bytes:
-    try:
-        model = ModelProto.FromString(content)
-    except Exception:  # the screening says what is wrong
-        return content
+    model = parsed_model(content)
     if all(node.op_type != "ZipMap" for node in model.graph.node):
         return content
     screen(content)
@@ -140,10 +137,7 @@ def _with_matrices(content: bytes) -> bytes:
 def _with_declared_sizes(content: bytes) -> bytes:
     if PREFIX.encode() not in content:
         return content
-    try:
-        model = ModelProto.FromString(content)
-    except Exception:  # the screening says what is wrong
-        return content
+    model = parsed_model(content)
     inputs = [*map(tensor_spec, model.graph.input)]
     fix_input(model)
     return content if inputs == [*map(tensor_spec, model.graph.input)] else bytes(model.SerializeToString(deterministic=True))

@@ -14,7 +14,7 @@ import onnx
 from onnx import FunctionProto, GraphProto, ModelProto, NodeProto, SparseTensorProto, TensorProto, helper, inliner, numpy_helper
 
 from fog_common.errors import ConfigError
-from fog_learning.serving.export.graph import all_nodes, fed_inputs, protobuf_parts, subgraphs
+from fog_learning.serving.export.graph import all_nodes, fed_inputs, parsed_model, protobuf_parts, subgraphs
 from fog_learning.serving.export.memory import live_bytes
 from fog_learning.serving.export.varying_outputs import MASKS
 
@@ -77,10 +77,7 @@ _HANDING_ON: Final = {"Identity", "Cast", "Gather", "Slice", "Reshape", "Squeeze
 
 def screen(content: bytes) -> tuple[int, int]:
     """Check a file; (bytes of its constants, most bytes of one row that are alive at once), as far as shapes can be inferred."""
-    try:
-        model = ModelProto.FromString(content)
-    except Exception:  # the error's type depends on the build of protobuf
-        model = ModelProto()
+    model = parsed_model(content)
     if not (model.HasField("graph") and model.opset_import):
         raise ConfigError("the file is neither an ONNX model nor the result of a job, or it is not complete")
     _check_parts(model)

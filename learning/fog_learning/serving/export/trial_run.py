@@ -88,7 +88,8 @@ def tried_signature(session: TrialSession) -> Signature:
             with suppress(ConfigError):
                 runs.append(_run_at(session, *sizes))
     outputs = tuple(_observed(spec, seen, batches) for spec, *seen in zip(session.outputs, *runs, strict=True))
-    (outputs, classes), features = _classes(session, outputs), _names(session, "features", inputs[0].shape[1:2])
+    (outputs, classes), names = _classes(session, outputs), _metadata(session, "features", Names) or ()
+    features = names if (len(names),) == inputs[0].shape[1:2] else ()
     signature = Signature(inputs, outputs, classes, features, batches=batches, own_scale=session.own_scale, trial_length=length)
     signature = _with_media(session, _with_windows(session, signature))
     return _with_columns(session, replace(signature, probabilities=False) if classes else signature)
@@ -96,14 +97,13 @@ def tried_signature(session: TrialSession) -> Signature:
 
 def _with_columns(session: TrialSession, signature: Signature) -> Signature:
     """With the raw columns that the export of a result has noted in the file. Another program's note of that name is ignored."""
-    try:
-        columns = msgspec.json.decode(session.metadata.get("columns", ""), type=Annotated[tuple[ServedColumn, ...], Meta(max_length=MANY)])
-    except msgspec.MsgspecError:
+    columns = _metadata(session, "columns", Annotated[tuple[ServedColumn, ...], Meta(max_length=MANY)])
+    if not columns:
         return signature
     named = replace(signature, features=tuple(column.name for column in columns), columns=columns)
     inputs = column_inputs(named)
     fitting = all(spec.datatype in ("FP64", "BYTES") and spec.shape[1:2] == (len(own),) for spec, own in inputs)
-    return named if columns and fitting and sum(len(own) for _, own in inputs) == len(columns) else signature
+    return named if fitting and sum(len(own) for _, own in inputs) == len(columns) else signature
 
 
 def _first_run(session: TrialSession) -> tuple[int, list[Array]]:
@@ -185,11 +185,8 @@ def independent_rows(session: TrialSession, length: int = 1) -> bool:
 
 def _with_windows(session: TrialSession, signature: Signature) -> Signature:
     """Add the windows that the file's metadata describes, if its input takes them."""
-    try:
-        windows = msgspec.json.decode(session.metadata.get("windows", ""), type=Windowing)
-    except msgspec.MsgspecError:
-        return signature
-    takes = [spec.shape[1:] for spec in signature.inputs] == [(len(signature.features), windows.length)]
+    windows = _metadata(session, "windows", Windowing)
+    takes = windows is not None and [spec.shape[1:] for spec in signature.inputs] == [(len(signature.features), windows.length)]
     return replace(signature, windows=windows) if takes else signature
 
 
@@ -203,14 +200,11 @@ def _with_media(session: TrialSession, signature: Signature) -> Signature:
     spec, *others = signature.inputs
     if others or spec.shape[:1] not in ((-1,), (1,)):
         return signature
-    with suppress(msgspec.MsgspecError):
-        image = msgspec.json.decode(session.metadata.get("image", ""), type=ImageInput)
-        if spec.shape[1:] == image.shape and spec.datatype in ("UINT8", "FP16", "FP32", "FP64"):
-            return replace(signature, image=image)
-    with suppress(msgspec.MsgspecError):
-        text = msgspec.json.decode(session.metadata.get("text", ""), type=TextInput)
-        if spec.shape[1:] == (text.max_tokens,) and spec.datatype in ("INT32", "INT64", "FP32") and "tokenizer" in session.metadata:
-            return replace(signature, text=text)
+    image, text = _metadata(session, "image", ImageInput), _metadata(session, "text", TextInput)
+    if image is not None and spec.shape[1:] == image.shape and spec.datatype in ("UINT8", "FP16", "FP32", "FP64"):
+        return replace(signature, image=image)
+    if text is not None and spec.shape[1:] == (text.max_tokens,) and spec.datatype in ("INT32", "INT64", "FP32") and "tokenizer" in session.metadata:
+        return replace(signature, text=text)
     return signature
 
 
@@ -224,10 +218,9 @@ def _classes(session: TrialSession, outputs: tuple[TensorSpec, ...]) -> tuple[tu
     return (with_first(scores, outputs), names) if names and (len(names),) == scores.shape[-1:] else (outputs, ())
 
 
-def _names(session: TrialSession, key: str, length: tuple[int, ...]) -> tuple[str, ...]:
-    """A JSON list in the file's metadata; () if it has none that fits."""
+def _metadata(session: TrialSession, key: str, type: Any) -> Any:
+    """Decode an entry of the file's metadata from JSON; None if it is missing or of another type."""
     try:
-        names: tuple[str, ...] = msgspec.json.decode(session.metadata.get(key, "[]"), type=Names)
+        return msgspec.json.decode(session.metadata.get(key, ""), type=type)
     except msgspec.MsgspecError:
-        return ()
-    return names if (len(names),) == length else ()
+        return None

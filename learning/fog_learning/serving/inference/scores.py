@@ -29,3 +29,9 @@ def softmax(scores: NDArray[Any]) -> NDArray[Any]:
         odds = np.exp(scores.astype(float) - scores.max(1, keepdims=True))
         shares: NDArray[Any] = odds / odds.sum(1, keepdims=True)
     return shares
+
+
+def confidence(scores: NDArray[Any]) -> NDArray[Any]:
+    """(rows,): how sure a side head is, as the largest value of the softmax of (rows, classes) scores; NaN for a row with NaN or infinity as its largest."""
+    with np.errstate(invalid="ignore"):
+        return np.asarray(1 / np.exp(scores.astype(np.float64) - scores.max(1, keepdims=True)).sum(1))

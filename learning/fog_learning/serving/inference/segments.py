@@ -14,8 +14,8 @@ from fog_common.errors import OpError
 from fog_common.wire.serving.deployment import Export, Release, Signature, StoredFile, TensorSpec
 from fog_learning.compression.codecs.activations import decode_rows, encode_rows, half_rows, ranged_rows, unranged_rows
 from fog_learning.job.compression_scheme import Scheme
-from fog_learning.serving.exits.confidence import confidence
 from fog_learning.serving.inference.checks import DTYPES
+from fog_learning.serving.inference.scores import confidence
 from fog_learning.serving.inference.session import BadRun, Feed, ModelSession, Runnable, Terminable
 from fog_learning.serving.inference.split_messages import EARLY, FAILED, OPEN, WHOLE, PackedRows
 from fog_learning.serving.inference.split_settings import tensor_before

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Any
 from weakref import WeakValueDictionary
 
 from fog_common.errors import OpError, WireError
@@ -19,9 +19,6 @@ from fog_learning.job.sections import JobFile
 from fog_learning.serving.inference.session import ModelSession, Runnable
 from fog_learning.serving.providers.choice import Providers
 from fog_learning.serving.providers.process import Limits, ProviderProcess
-
-NOMINAL_FLOPS: Final = 1e9
-"""FLOP/s by which the simulator times the versions of a rollout; only their ratio counts."""
 
 
 class SessionBackend(ABC):
@@ -86,7 +83,3 @@ class SessionBackend(ABC):
 
     def decode(self, content: Any) -> Any:
         raise WireError("no op of this backend takes a blob")
-
-
-def modelled_seconds(export: Export) -> float:
-    return (export.flops or export.whole.size_bytes) / NOMINAL_FLOPS

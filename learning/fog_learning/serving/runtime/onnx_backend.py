@@ -10,8 +10,10 @@ from fog_learning.data.requests.served_columns import fits
 from fog_learning.serving.inference.checks import has_varying_cost
 from fog_learning.serving.inference.onnx_sessions import CpuGraph, built_providers, runtime_session, session_options
 from fog_learning.serving.inference.session import Runnable
-from fog_learning.serving.runtime.backend import SessionBackend, modelled_seconds
+from fog_learning.serving.runtime.backend import SessionBackend
 
+NOMINAL_FLOPS: Final = 1e9
+"""FLOP/s by which the simulator times the versions of a rollout; only their ratio counts."""
 PLANNED_ROW_BYTES: Final = 500_000
 """The runtime's planned allocation saves a small model time, but takes the memory of a batch twice."""
 
@@ -31,4 +33,4 @@ class OnnxBackend(SessionBackend):
                 raise OpError(f"it has no input {spec.name!r}, which the signature names")
             if shapes[spec.name] and not fits(spec.shape, shapes[spec.name]):
                 raise OpError(f"its input {spec.name!r} has shape {shapes[spec.name]}, the signature says {list(spec.shape)}")
-        return CpuGraph(session, modelled_seconds(export) if self._simulated else None)
+        return CpuGraph(session, (export.flops or export.whole.size_bytes) / NOMINAL_FLOPS if self._simulated else None)

@@ -13,8 +13,8 @@ from fog_lab.papers.marl import agents, uav
 from fog_lab.papers.marl.optimum import optimum
 from fog_lab.papers.marl.runs import LEARNERS, OWN, UAV, Flown, UavTeam
 from fog_learning.research.environments.animation.flight import FlightRecord
+from fog_learning.research.environments.settings import UavSettings
 from fog_learning.research.environments.uav import UavField
-from fog_learning.research.environments.uav_settings import UavSettings
 
 TINY = UavTeam(agents=2, rounds=1, updates=2, hidden=8, batch=16, unseen_episodes=4)
 

@@ -14,12 +14,12 @@ from fog_common.wire.serving.deployment import EarlyExit, Release
 from fog_common.wire.serving.split import MOST_HOPS
 from fog_learning.core.backend import open_backend
 from fog_learning.models import MODELS
-from fog_learning.serving.exits.confidence import confidence
 from fog_learning.serving.export.files import ExportFiles, model_files
 from fog_learning.serving.export.precision import with_float16, with_int8
 from fog_learning.serving.export.result import result_model
 from fog_learning.serving.export.trial_run import TrialSession
 from fog_learning.serving.inference.op_table import Advance
+from fog_learning.serving.inference.scores import confidence
 from fog_learning.serving.inference.split_messages import EARLY, WHOLE, PackedRows, RowEnds
 from fog_learning.validation.job_reader import job_from
 from support.exported import small_export, small_result

@@ -20,8 +20,6 @@ from fog_learning.core.array_backend import ArrayBackend, OutputBackend
 from fog_learning.core.arrays import Array, Arrays, widened
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
-from fog_learning.strategies import base
-from fog_learning.strategies.base import Strategy, Update, Updates
 from fog_learning.strategies.fedavg import COUNT, add_multiple
 from fog_learning.strategies.robust import combine
 
@@ -31,20 +29,6 @@ SLOTS: Final = "slots"
 """uint8: Slots.bits."""
 ROUNDING: Final = 1e-4
 """Largest distance of a distribution's sum from 1."""
-
-
-class Consensus(Strategy):
-    """The mean of the nodes' outputs on the public rows (FedMD), or with a temperature its softmax (DS-FL)."""
-
-    def __init__(self, temperature: float = 0.0) -> None:
-        self.temperature = temperature
-
-    def aggregate(self, weights: base.Arrays, updates: Updates, state: base.Arrays) -> base.Arrays:
-        mean = updates.mean()[OUTPUTS]
-        if self.temperature:
-            mean = np.exp((mean - mean.max(1, keepdims=True)) / self.temperature)
-            mean /= mean.sum(1, keepdims=True)
-        return {OUTPUTS: mean}
 
 
 def first_consensus(backend: ArrayBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
@@ -80,7 +64,7 @@ def _outputs_of(backend: OutputBackend, update: Mapping[str, Array], numbers: Ar
 def next_consensus(backend: OutputBackend, task: str, inputs: dict[str, Any], numbers: Arguments) -> OpResult:
     """weights: the consensus after `before`, made of `sum`; or with a `rule` of add0, add1 …, with the numbers of the op `combine`.
 
-    rows, regression: as of `add_outputs`. temperature: 0 for the plain mean. OpError without an update.
+    rows, regression: as of `add_outputs`. temperature: of a softmax over the mean (DS-FL); 0 for the plain mean (FedMD). OpError without an update.
     """
     total, temperature, gives = inputs.get("sum"), float(numbers["temperature"]), dict[str, float]()
     if "rule" in numbers:
@@ -88,8 +72,11 @@ def next_consensus(backend: OutputBackend, task: str, inputs: dict[str, Any], nu
     if total is None:
         raise OpError("no outputs to average; the method should have kept the round open")
     if int(numbers["rows"]):
-        updates = Updates(mean=Update({OUTPUTS: total[OUTPUTS] / float(total[COUNT])}), count=int(total[COUNT]))
-        made = Consensus(temperature).aggregate(inputs["before"], updates, {})
+        mean = total[OUTPUTS] / float(total[COUNT])
+        if temperature:
+            mean = np.exp((mean - mean.max(1, keepdims=True)) / temperature)
+            mean /= mean.sum(1, keepdims=True)
+        made = {OUTPUTS: mean}
     else:  # each node makes its own mean of the sum, by `others_mean`
         made = {OUTPUTS: total[OUTPUTS], SLOTS: total[SLOTS].copy()}
     turn = np.array(int(inputs["before"][TURN]) + 1, np.int64)

@@ -7,8 +7,8 @@ from msgspec import Struct
 from fog_learning.core.arrays import Array
 from fog_learning.research.environments.base import JointAgent
 from fog_learning.research.environments.episodes import ActingPolicy, steps_of
+from fog_learning.research.environments.settings import UavSettings
 from fog_learning.research.environments.uav import UavField
-from fog_learning.research.environments.uav_settings import UavSettings
 
 Xy = tuple[float, float]
 

@@ -17,8 +17,8 @@ from fog_learning.core.method import BY_LOSS
 from fog_learning.core.op import Arguments
 from fog_learning.core.source_contributions import ADDS, SHARE
 from fog_learning.core.torch_weights import Weights
-from fog_learning.research.segments import evaluated, unpacked
-from fog_learning.research.vertical.ops.training import COLUMNS, TARGET_SCALE, branch_of, joint_of, segment_of, slots_of
+from fog_learning.research.segments import evaluated, slots_of, unpacked
+from fog_learning.research.vertical.ops.training import COLUMNS, TARGET_SCALE, branch_of, joint_of, segment_of
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.batch_size import evaluation_batch
 from fog_learning.training.local_loop import scores_of

@@ -10,11 +10,10 @@ B rows of a batch, Z values of a row at a cut.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from math import sqrt
-from typing import Any, Final, Protocol, cast
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import torch
@@ -41,10 +40,12 @@ from fog_learning.research.segments import (
     keep_untrained,
     leaves,
     packed,
+    slots_of,
     stepped,
     trained,
     unpacked,
 )
+from fog_learning.research.vertical.settings import JointSettings, cut
 from fog_learning.training.backends.row_sources import as_sent
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.batch_size import evaluation_batch
@@ -57,18 +58,6 @@ TARGET_SCALE: Final = "target_scale"
 """Beside the scaled targets of a regression that is evaluated on the sources: their shift and divisor, stacked."""
 
 
-class JointPlan(Protocol):
-    """Settings of a method that trains one model over several sources."""
-
-    @property
-    def init(self) -> str:
-        """First weights of the junction layer: average, random or first; '': the features are only concatenated."""
-        ...
-
-    @property
-    def wire(self) -> CutCodec: ...
-
-
 @dataclass(slots=True)
 class Joint:
     """The job's model over the sources of its roster."""
@@ -77,7 +66,7 @@ class Joint:
     bounds: tuple[int, ...]
     """First block of each segment behind the branches, and the number of blocks."""
     init: str
-    """First weights of the junction layer; see JointPlan."""
+    """First weights of the junction layer: average, random or first; '': the features are only concatenated."""
     spec: JointSpec
     branches: dict[tuple[Shape, tuple[Block, ...], bool], nn.Module] = field(default_factory=dict)
     """By (shape of the examples, blocks, whether it is cut for training), so that slots with the same blocks have one module."""
@@ -96,13 +85,12 @@ def joint_of(backend: TensorBackend) -> Joint:
 
 
 def _divided(backend: TensorBackend) -> Joint:
-    method, settings = resolve_method(backend.job)
-    if method.segments is None:
-        raise OpError(f"method {method.name} does not cut the model")
+    plan = resolve_method(backend.job)[1]
+    assert isinstance(plan, JointSettings)
     spec = backend.models.spec
     check_ours(spec)
     spec = _outlined(spec) if spec.factory else spec
-    plan, bounds = cast(JointPlan, settings), (*method.segments.cut(settings, spec.block_names), len(spec.block_names))
+    bounds = (*cut(plan, spec.block_names), len(spec.block_names))
     branches = tuple(backend.models.branch(slot, bounds[0]) for slot in range(backend.roster_size))
     joint = JointSpec(branches, spec, bounds[0], junction=bool(plan.init)).outlined(_outlined)
     joint.check(plan.init)
@@ -386,8 +374,3 @@ def _first(backend: TensorBackend, module: nn.Module) -> Weights:
     given, own = backend.models.first_weights(), trained(backend, module)
     fits = {name for name, tensor in own.items() if name in given and given[name].shape == tensor.shape}
     return Weights({name: (given[name] if name in fits else tensor).detach().to("cpu", copy=True) for name, tensor in own.items()})
-
-
-def slots_of(inputs: Mapping[str, Any], prefix: str) -> list[int]:
-    """The numbers N of all names PREFIXN, in order."""
-    return sorted(int(name.removeprefix(prefix)) for name in inputs if name.removeprefix(prefix).isdecimal() and name.startswith(prefix))

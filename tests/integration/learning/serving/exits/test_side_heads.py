@@ -20,13 +20,13 @@ from fog_learning.data import load_dataset
 from fog_learning.data.splits.exit_holdout import is_held
 from fog_learning.models import resolve_model
 from fog_learning.serving.exits.choice import chosen_exits
-from fog_learning.serving.exits.confidence import confidence
 from fog_learning.serving.exits.table import exit_table
 from fog_learning.serving.export.evaluation import RawRows, exit_scores
 from fog_learning.serving.export.files import model_files
 from fog_learning.serving.export.precision import with_float16, with_int8
 from fog_learning.serving.export.result import result_model
 from fog_learning.serving.export.source import check_claimed
+from fog_learning.serving.inference.scores import confidence
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 from fog_learning.validation.startable import check_startable

@@ -15,7 +15,7 @@ from fog_learning.research.environments.animation.flight import record_flight
 from fog_learning.research.environments.animation.scene import Sprite, scene_of
 from fog_learning.research.environments.episodes import play_episodes
 from fog_learning.research.environments.opening import open_environment
-from fog_learning.research.environments.uav_settings import UavSettings
+from fog_learning.research.environments.settings import UavSettings
 
 FIELD = UavSettings(side=5, steps=3, clusters=(6, 3), base=(0, 0), battery=2, radius=3.0)
 

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from fog_learning.research.environments.base import Environment
+from fog_learning.research.environments.settings import UavSettings
 from fog_learning.research.environments.uav import UavField
-from fog_learning.research.environments.uav_settings import UavSettings
 
 SETTINGS = [UavSettings(), UavSettings(space="plane", coverage="snr", battery=9, base=(4, 4), layout=3), UavSettings(clusters=(1,), side=3)]
 
