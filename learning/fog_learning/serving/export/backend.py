@@ -16,9 +16,8 @@ from msgspec.structs import replace
 from fog_common.disclosure import problem_of, public
 from fog_common.errors import ConfigError, FogError
 from fog_common.telemetry.node_speed import Speed
-from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
-from fog_common.wire.data.inputs import ExampleSet, Inputs
-from fog_learning.core.backend import OpResult
+from fog_common.wire.data.inputs import Inputs
+from fog_learning.core.backend import BackendDefaults, OpResult
 from fog_learning.core.op import function_of
 from fog_learning.core.registry import plan_of
 from fog_learning.data import Columns, Dataset, load_dataset
@@ -34,16 +33,11 @@ from fog_learning.training.backends.pretrained_rows import reader_for
 from fog_learning.training.process.parent import LearnerProcess
 
 
-class ExportBackend:
+class ExportBackend(BackendDefaults):
     """paths, allow_models: the agent's `datasets:` and `allow_models:`. ConfigError for a job that no coordinator has completed.
 
     weights: files of pretrained weights by name. project: the folder with the code of the version's Learner, which this node trusts.
     """
-
-    classes: ClassSet | None = None
-    examples: ExampleSet | None = None
-    blocks: tuple[BlockReport, ...] = ()
-    weights = layout = ""
 
     def __init__(
         self,

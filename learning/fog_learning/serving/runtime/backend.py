@@ -8,11 +8,8 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from fog_common.errors import OpError, WireError
-from fog_common.telemetry.node_speed import Speed
-from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
-from fog_common.wire.data.inputs import ExampleSet, Inputs
 from fog_common.wire.serving.deployment import Export, Signature, StoredFile
-from fog_learning.core.backend import OpResult
+from fog_learning.core.backend import BackendDefaults, OpResult
 from fog_learning.core.op import function_of
 from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
@@ -21,13 +18,8 @@ from fog_learning.serving.providers.choice import Providers
 from fog_learning.serving.providers.process import Limits, ProviderProcess
 
 
-class SessionBackend(ABC):
+class SessionBackend(BackendDefaults, ABC):
     """A Backend whose ops may run on two threads at once. options: of TorchBackend, ignored."""
-
-    classes: ClassSet | None = None
-    examples: ExampleSet | None = None
-    blocks: tuple[BlockReport, ...] = ()
-    weights = layout = ""
 
     def __init__(
         self,
@@ -64,15 +56,6 @@ class SessionBackend(ABC):
     def built_providers(self) -> list[str]:
         """The accelerators that the runtime knows."""
         return []
-
-    def preflight(self) -> list[str]:
-        return []
-
-    def speed(self) -> Speed | None:
-        return None
-
-    def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
-        return None
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
         result: OpResult = self._functions[op](self, task, inputs, numbers)
