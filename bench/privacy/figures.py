@@ -121,14 +121,14 @@ def _our_sum(nodes: int, gone: int) -> dict[str, float]:
 
 
 def sent_up() -> dict[str, dict[str, Any]]:
-    from fog_lab.papers.backend import on_cpu
+    from fog_lab.papers.backend import open_ops
     from fog_sim.links import PRESETS
     from fog_sim.world import Simulation
 
     job = {"name": "up", "method": {"name": "fedavg", "local_steps": 1}, "model": {"name": "mlp", "hidden": [962, 962]}, "train": {"rounds": 3}}
     sent = []
     for secure in (True, False):
-        world = Simulation(10, PRESETS["lan"], on_cpu, sealed=True)
+        world = Simulation(10, PRESETS["lan"], open_ops, sealed=True)
         sent.append(world.run(world.submit(job | {"privacy": {"secure_aggregation": secure}}), 3600.0)["bytes"])
     return {"masked_up_ratio": {"value": sent[0]["up"] / sent[1]["up"], "all_bytes": sent[0]["total"] / sent[1]["total"]}}
 

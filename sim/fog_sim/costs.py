@@ -105,7 +105,14 @@ def torch_backend(
     allow_models: modules and factories that `model.import` may name. weights: as an agent's `weights:`. inherited: those of `retrain.model`.
     try_export: as of LearnerBackend.
     """
-    backend, costs = _real_backend(job, slots, roster_size, allow_models, weights, inherited, try_export)
+    if method_of(job).serves:
+        backend, costs = open_backend("onnx", job, slots, roster_size, simulated=True), nominal_costs(job, 0)
+    elif method_of(job).gives_exports:
+        backend, costs = open_backend("exports", job, slots, roster_size, allow_models=allow_models), nominal_costs(job, 0)
+    elif job.learner is not UNSET:
+        backend, costs = _learner_backend(job, slots, roster_size, allow_models, weights, try_export)
+    else:
+        backend, costs = _model_backend(job, slots, roster_size, allow_models=allow_models, weights=weights, inherited=inherited)
     if job.strategy is UNSET:
         return backend, costs
     from fog_learning.training.backends.strategy import StrategyProcess, with_strategy
@@ -114,39 +121,18 @@ def torch_backend(
     return with_strategy(backend, job, roster_size, StrategyProcess(job, project, allow_models)), costs
 
 
-def _real_backend(
-    job: JobFile,
-    slots: dict[str, int],
-    roster_size: int,
-    allow_models: tuple[str, ...],
-    weights: Mapping[str, str] | None,
-    inherited: Inputs | None,
-    try_export: bool,
-) -> tuple[Backend, Costs]:
-    if method_of(job).serves:
-        return open_backend("onnx", job, slots, roster_size, simulated=True), nominal_costs(job, 0)
-    if method_of(job).gives_exports:
-        return open_backend("exports", job, slots, roster_size, allow_models=allow_models), nominal_costs(job, 0)
-    if job.learner is not UNSET:
-        return learner_backend(job, slots, roster_size, allow_models, weights, try_export)
+def _model_backend(job: JobFile, slots: dict[str, int], roster_size: int, **options: Any) -> tuple[Backend, Costs]:
     from fog_sim.exact_consensus import ExactBackend
 
-    backend = ExactBackend(
-        job, slots, roster_size, device="cpu", threads=1, evaluates=True, allow_models=allow_models, weights=weights, inherited=inherited
-    )
+    backend = ExactBackend(job, slots, roster_size, device="cpu", threads=1, evaluates=True, **options)
     costs = model_costs(job, backend.models.spec, backend.rows.test_count() if method_of(job).reads_data else 0, roster_size)
     if job.train.local_epochs is not UNSET:
         costs = replace(costs, steps_of=lambda slot: job.train.steps_for(len(backend.rows.train(slot)), 0))
     return backend, costs
 
 
-def learner_backend(
-    job: JobFile,
-    slots: dict[str, int],
-    roster_size: int,
-    allow_models: tuple[str, ...] = (),
-    weights: Mapping[str, str] | None = None,
-    try_export: bool = False,
+def _learner_backend(
+    job: JobFile, slots: dict[str, int], roster_size: int, allow_models: tuple[str, ...], weights: Mapping[str, str] | None, try_export: bool
 ) -> tuple[Backend, Costs]:
     """The job's Learner, whose costs are the times of its trial on this machine. Arguments as of `torch_backend`."""
     from fog_learning.training.backends.learner import LearnerBackend
@@ -158,9 +144,8 @@ def learner_backend(
     if backend.preflight() or backend.examples is None:
         return backend, nominal_costs(job, 0)
     rows, flops = backend.examples.rows or {0: 1}, {op: seconds * HOST_FLOPS for op, seconds in backend.seconds.items()}
-    flops["train"] = flops.get("train", 0.0) / next(
-        (rows[slot] for slot in sorted(rows) if rows[slot]), 1
-    )  # a trial that misses a strategy's extras has no time
+    trial_rows = next((rows[slot] for slot in sorted(rows) if rows[slot]), 1)
+    flops["train"] = flops.get("train", 0.0) / trial_rows  # a trial that misses a strategy's extras has no time
     return backend, replace(nominal_costs(job, backend.shared.size_bytes // 4), measured=flops, rows=rows)
 
 
@@ -172,10 +157,3 @@ def standin_backend(job: JobFile, slots: dict[str, int], roster_size: int, **opt
 
     backend = StandinBackend(job, slots, roster_size, **options)
     return backend, nominal_costs(job, backend.size)
-
-
-def shares_backend(job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, Costs]:
-    """Ops on shares of slots instead of tensors, so that the final weights tell the slots in them."""
-    from fog_sim.standins.shares import SharesBackend
-
-    return SharesBackend(job, slots, roster_size), nominal_costs(job, 256)

@@ -70,7 +70,6 @@ class SimNode:
         self.chunk_bytes = chunk_bytes
         self.keys: Keys | None = None
         """Of a node of a sealed fleet."""
-        self.released = False
         self.core: AgentCore | None = None
         self.connection: Connection | None = None
         self._boots = 0
@@ -123,7 +122,7 @@ class SimNode:
         if self.alive:
             return
         self._boots += 1
-        self.alive, self.released, self.frozen_until = True, False, 0.0
+        self.alive, self.frozen_until = True, 0.0
         self._postponed.clear()
         for connection in self._vanished:
             self.world.broker.drop(connection, "its client is back", with_will=True)
@@ -306,7 +305,6 @@ class SimNode:
                 case agent_effects.Say(text, warning):
                     self.world.trace("warning" if warning else "agent", self.name, text)
                 case agent_effects.Exit():
-                    self.released = True
                     self.alive = False
                     for worker in list(self.workers.values()):
                         worker.kill()

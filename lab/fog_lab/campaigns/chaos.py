@@ -158,14 +158,11 @@ LATE = Scenario(
     StarBook,
     max_bytes=300_000,  # a new server is sent all spools at once: 4 slots, 24 rounds, 2 kB each, and what it has itself
 )
-UPWARDS = Scenario(
-    "upwards", {**TREE, "method": {**TREE["method"], "mode": "vertical"}}, CAMPUS, SITES, TreeBook, (*ON_NODES, *ON_FLEET, "cut_site"), slots=6
-)
+AT_SITES: Final[tuple[Kind, ...]] = (*ON_NODES, *ON_FLEET, "cut_site")
+UPWARDS = Scenario("upwards", {**TREE, "method": {**TREE["method"], "mode": "vertical"}}, CAMPUS, SITES, TreeBook, AT_SITES, slots=6)
 CLOSELY: Final = {"mode": "d2d", "consensus": {"shrink": 1e-9}}
 """A cluster that lost a link needs several turns; their error must be below the book's tolerance."""
-SIDEWAYS = Scenario(
-    "sideways", {**TREE, "method": {**TREE["method"], **CLOSELY}}, CAMPUS, SITES, TreeBook, (*ON_NODES, *ON_FLEET, "cut_site"), slots=6
-)
+SIDEWAYS = replace(UPWARDS, name="sideways", job={**TREE, "method": {**TREE["method"], **CLOSELY}})
 FEDERATED: Final = {"evaluation": {"where": "federated"}}
 TREE_FEDERATED = replace(SIDEWAYS, name="tree-federated", job={**SIDEWAYS.job, **FEDERATED, "train": {"rounds": 4}})
 """It ends while faults still begin, so that they hit the evaluation of the result."""
@@ -189,16 +186,7 @@ MOVING = Scenario("moving", MOVING_JOB, (*uniform(4), CLOUD_2), STEPPING, RowBoo
 MOVING_SAMPLED = replace(MOVING, name="moving-sampled", job={**MOVING_JOB, "participation": {"count": 2}})
 FEW_ROWS: Final = {"participation": {"count": 3}, "compression": {"up": {"topk": 0.03}, "down": {"topk": 0.05}}}
 MOVING_CODED = replace(MOVING, name="moving-coded", job={**MOVING_JOB, **FEW_ROWS}, book=CodedRowBook)
-MOVING_UP = Scenario(
-    "moving-up",
-    MOVING_UP_JOB,
-    CAMPUS,
-    SITES,
-    RowBook,
-    (*ON_NODES, *ON_FLEET, "cut_site"),
-    slots=6,
-    max_bytes=400_000,
-)
+MOVING_UP = replace(UPWARDS, name="moving-up", job=MOVING_UP_JOB, book=RowBook, max_bytes=400_000)
 TO_FEW: Final = RowPolicies(rows_to=Circle(nodes=("cloud-1", "cloud-2", "node-2")))
 SHARED = Scenario("shared", SHARED_JOB, (*uniform(4), CLOUD_2), LONG, SharedBook, rows={"node-1": TO_FEW, "node-4": RowPolicies(rows_to=Circle())})
 TWO_A_ROUND: Final = {"participation": {"count": 2}, "train": {"rounds": 32}}

@@ -40,6 +40,7 @@ FILE_BYTES: Final = 150_000
 POLICY: Final = {"canary": 0.5, "min_requests": 8}
 FLAWS: Final = ("broken", "contrary", "slow", "failing", "damaged")
 """Those of fog_sim.standins.sessions, and a file that is damaged on the coordinator's disk."""
+KINDS: tuple[Kind, ...] = (*(kind for kind in ON_NODES if not kind.startswith("clock")), *ON_FLEET, "cut_site", "kill_worker", "kill_coordinator")
 STORM: Final = 30
 HORIZON_S: Final = 60.0
 LIMIT_S: Final = 600.0
@@ -49,8 +50,7 @@ HOST_BYTES: Final = 64_000
 def serving_schedule(seed: int) -> Schedule:
     """1 to 6 faults or a storm of them, and a node that joins."""
     nodes, sites = [place.name for place in NODES], sorted({place.site for place in NODES})
-    kinds: tuple[Kind, ...] = (*(kind for kind in ON_NODES if not kind.startswith("clock")), *ON_FLEET, "cut_site", "kill_worker", "kill_coordinator")
-    drawn = random_schedule(seed, nodes, horizon_s=HORIZON_S, faults=seed % 7 or STORM, longest_s=25.0, kinds=kinds, sites=sites)
+    drawn = random_schedule(seed, nodes, horizon_s=HORIZON_S, faults=seed % 7 or STORM, longest_s=25.0, kinds=KINDS, sites=sites)
     return Schedule([*drawn.faults, Fault(float(seed * 7 % 60), "join", LATECOMER)])
 
 
@@ -59,6 +59,8 @@ class ServingRun:
 
     name = NAME
     flaws: tuple[str, ...] = FLAWS
+    rotting = tuple(place.name for place in NODES)
+    """The nodes whose files may rot."""
 
     def __init__(self, seed: int, schedule: Schedule, job: dict[str, Any] = JOB, policy: Mapping[str, float] = POLICY, sealed: bool = False) -> None:
         """policy: of the rollouts."""
@@ -187,12 +189,9 @@ class ServingRun:
             coordinator.files.contents[file.digest] = b"?" + content[1:]
         return content
 
-    def _rotting(self) -> list[str]:
-        return [place.name for place in NODES]
-
     def _rot(self) -> None:
         """A byte changes in each file of one node."""
-        name = self._random.choice(self._rotting())
+        name = self._random.choice(self.rotting)
         contents = self.world.nodes[name].disk.files.contents
         for file, content in contents.items():
             contents[file] = b"?" + content[1:]

@@ -37,7 +37,7 @@ from fog_lab.campaigns.split_model import BLOCK_BYTES, BORDERS, EXITS, INPUT, OU
 from fog_learning.serving.inference.messages import InferRequest, InferTensor, InferTensors
 from fog_learning.serving.inference.split_messages import FLIGHTS
 from fog_sim.costs import standin_backend
-from fog_sim.faults import ON_FLEET, ON_NODES, Fault, Kind, Schedule, random_schedule
+from fog_sim.faults import Fault, Kind, Schedule, random_schedule
 from fog_sim.links import NodeModel, Station
 from fog_sim.shape import Group, places
 from fog_sim.world import Simulation
@@ -74,9 +74,8 @@ def split_schedule(seed: int) -> Schedule:
     if is_gentle(seed):
         drains = random_schedule(seed, HELPERS, horizon_s=HORIZON_S, faults=1, longest_s=40.0, kinds=("drain",))
         return Schedule([*drains.faults, *random_schedule(-seed, (), horizon_s=HORIZON_S, faults=seed // 3 % 2, kinds=("kill_coordinator",)).faults])
-    kinds: tuple[Kind, ...] = (*(kind for kind in ON_NODES if not kind.startswith("clock")), *ON_FLEET, "cut_site", "kill_worker", "kill_coordinator")
     nodes, sites = (*ENTRIES, *HELPERS, *HELPERS), ("site-1", "site-2", "hub")
-    return random_schedule(seed, nodes, horizon_s=HORIZON_S, faults=seed % 5 or STORM, longest_s=25.0, kinds=kinds, sites=sites)
+    return random_schedule(seed, nodes, horizon_s=HORIZON_S, faults=seed % 5 or STORM, longest_s=25.0, kinds=serving.KINDS, sites=sites)
 
 
 def split_keys(seed: int) -> dict[str, Any]:
@@ -140,6 +139,7 @@ class SplitClients(ClientBook):
 class SplitRun(ServingRun):
     name = NAME
     flaws = ("broken", "damaged")
+    rotting = (*ENTRIES, *HELPERS)
 
     def __init__(self, seed: int, schedule: Schedule, sealed: bool = False) -> None:
         self._keys, self._draw = split_keys(seed), random.Random(f"split-{seed}")
@@ -174,9 +174,6 @@ class SplitRun(ServingRun):
         if flaw == "damaged":
             self.world.coordinator.files.contents[blocks.export.blocks[flawed].digest] = b"?" + blocks.blocks[flawed][1:]
         return blocks.whole
-
-    def _rotting(self) -> list[str]:
-        return [*ENTRIES, *HELPERS]
 
     def _on_message(self, topic: str, payload: bytes) -> None:
         self._book.overhear(topic, payload)

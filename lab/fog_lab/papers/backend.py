@@ -10,6 +10,7 @@ from fog_learning.core.backend import Backend
 from fog_learning.core.registry import method_of
 from fog_learning.data import Columns, Dataset, load_dataset
 from fog_learning.job.sections import JobFile
+from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import Costs, model_costs
 from fog_sim.exact_consensus import ExactBackend
 
@@ -26,14 +27,14 @@ def read_once(name: str, paths: Mapping[str, str], env: Mapping[str, str], colum
     return _held[name, columns]
 
 
-def on_cpu(job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, Costs]:
-    return _made(job, slots, roster_size, "cpu")
+def torch_ops(job: JobFile, roster_size: int) -> TorchBackend:
+    """The ops of a job, for an experiment that calls them itself."""
+    return TorchBackend(job, {}, roster_size, device="cpu", threads=1, evaluates=True, read=read_once)
 
 
-def on_gpu(job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, Costs]:
-    return _made(job, slots, roster_size, "cuda")
-
-
-def _made(job: JobFile, slots: dict[str, int], roster_size: int, device: str) -> tuple[Backend, Costs]:
-    backend = ExactBackend(job, slots, roster_size, device=device, threads=1, evaluates=True, read=read_once)
+def open_ops(
+    job: JobFile, slots: dict[str, int], roster_size: int, kind: type[TorchBackend] = ExactBackend, device: str = "cpu"
+) -> tuple[Backend, Costs]:
+    """The OpenBackend of the experiments. kind: one that watches or changes some ops."""
+    backend = kind(job, slots, roster_size, device=device, threads=1, evaluates=True, read=read_once)
     return backend, model_costs(job, backend.models.spec, backend.rows.test_count() if method_of(job).reads_data else 0, roster_size)

@@ -8,7 +8,7 @@ from functools import partial
 from importlib import import_module
 from math import sqrt
 from statistics import fmean, stdev
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from msgspec import Struct, field
 
@@ -201,6 +201,14 @@ def mean_std(values: Sequence[float]) -> tuple[float, float | None]:
     return fmean(values), stdev(values) if len(values) > 1 else None
 
 
+def mean_row(
+    row: str, column: str, values: Sequence[float], unit: str = "", paper: float | None = None, note: str = "", more: Mapping[str, Any] = {}
+) -> TableRow:
+    """The row of one value for each seed: their mean and standard deviation, and in JSON the values after the keys of `more`."""
+    mean, std = mean_std(values)
+    return TableRow(row=row, column=column, paper=paper, ours=mean, std=std, unit=unit, note=note, more={**more, "values": list(values)})
+
+
 def held(what: str, holds: bool, how: str) -> str:
     """One line of `findings`. what: the claim; how: the figures."""
     return f"{'holds' if holds else 'DOES NOT HOLD'}: {what} ({how})"
@@ -226,10 +234,9 @@ def interval(values: Sequence[float], digits: int = 3) -> str:
 
 
 def seeded_row(row: str, column: str, values: Sequence[float], unit: str = "") -> TableRow:
-    """The row of one value for each seed, with the 95 % interval of their mean."""
-    (mean, std), (_, low, high) = mean_std(values), difference(values, [0.0] * len(values))
-    note = f"95 % interval {low:.4g} to {high:.4g}" if len(values) > 1 else ""
-    return TableRow(row=row, column=column, ours=mean, std=std, unit=unit, note=note, more={"values": list(values)})
+    """As `mean_row`, with the 95 % interval of the mean."""
+    _, low, high = difference(values, [0.0] * len(values))
+    return mean_row(row, column, values, unit, note=f"95 % interval {low:.4g} to {high:.4g}" if len(values) > 1 else "")
 
 
 def above(what: str, ours: Sequence[float], others: Sequence[float], unit: str = "", scale: float = 1.0, least: float = 0.0) -> str:
@@ -240,4 +247,6 @@ def above(what: str, ours: Sequence[float], others: Sequence[float], unit: str =
     return held(what, low > least, f"{mean:+.3g}{unit}, 95 % interval {low:+.3g} to {high:+.3g}, {len(ours)} seeds")
 
 
-Column = Literal["CC", "FL", "FCDDT"]
+def points_above(claim: str, ours: Sequence[float], others: Sequence[float], least: float = 0.0) -> str:
+    """As `above`, for accuracies. least: in points."""
+    return above(claim, ours, others, " points", 100.0, least)

@@ -107,7 +107,7 @@ def write(folder: Path, experiment: Experiment, outcome: Outcome, data: dict[str
         from fog_learning.research.environments.animation.files import write_flight
 
         written += [write_flight(film.flight, film.title, folder / f"{experiment.name}-{film.name}.{kind}") for kind in ("svg", "gif")[: 1 + gif]]
-    shown = outcome if not why else Outcome(**{name: getattr(outcome, name) for name in outcome.__struct_fields__ if name != "plots"})
+    shown = outcome if not why else msgspec.structs.replace(outcome, plots=[])
     markdown.write_text(as_markdown(experiment, shown, data), encoding="utf-8")
     return written, why
 

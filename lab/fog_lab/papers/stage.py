@@ -6,6 +6,7 @@ two interfaces: one inside its site (`d2d` topics) and one for all other message
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -60,8 +61,6 @@ class Moved(Struct, frozen=True):
     received: int = 0
     transfer_j: float = 0.0
     """Joules of the radio for these bytes and their time on air."""
-    tail_j: float = 0.0
-    """Joules of the radio's tails and promotions until the end of the run."""
 
     @property
     def total(self) -> int:
@@ -123,8 +122,6 @@ class Stage:
         buddy: str = "",
         cell: Cell | None = None,
     ) -> None:
-        import random
-
         self.kernel = Kernel()
         self.broker: SimBroker = StageBroker(self.kernel, seed)
         self.nodes: dict[str, SimNode] = {}
@@ -135,9 +132,9 @@ class Stage:
             spec = {**spec, "own_models": {"to": "nowhere"}}
             self.job = job_from(spec)
         if backend is None:
-            from fog_lab.papers.backend import on_cpu
+            from fog_lab.papers.backend import open_ops
 
-            backend = on_cpu
+            backend = open_ops
         self.spec, self._backend, self._tasks = spec, backend, tuple(tasks)
         self._random, self._redraw_s, self._spread = random.Random(f"stage-{seed}"), redraw_s, spread
         method, _ = resolve_method(self.job)
@@ -147,6 +144,8 @@ class Stage:
         self._buddies = {self.root: buddy} if buddy else {}
         self._began = 0.0
         self._prepared: SharedBackend | None = None
+        self.backend: Any = None
+        """The ops of all nodes, once the run has begun."""
         self._closed: list[RoundRecord] = []
         self.workers: dict[str, SimWorker] = {}
         for task in self._tasks:
@@ -162,6 +161,7 @@ class Stage:
         if self._prepared is None:
             roster = {task.name: task.slot for task in self._tasks if task.slot >= 0}
             self._prepared = SharedBackend(self.job, *self._backend(self.job, roster, len(set(roster.values()))))
+            self.backend = self._prepared.backend
         return self._prepared
 
     def saved(self, node: str, record: Record, replica: bool) -> None:
@@ -205,8 +205,8 @@ class Stage:
         return Finished(
             history=tuple(self._closed),
             virtual_s=self.kernel.now - self._began,
-            far={name: _moved(node.port, self.kernel.now) for name, node in self.nodes.items()},
-            near={name: _moved(node.port.local, self.kernel.now) for name, node in self.nodes.items()},
+            far={name: _moved(node.port) for name, node in self.nodes.items()},
+            near={name: _moved(node.port.local) for name, node in self.nodes.items()},
             op_joules={name: node.op_joules for name, node in self.nodes.items()},
             sent={plane: sum(worker.core.sent[plane] for worker in workers) for plane in ("up", "down", "d2d", "cast")},
             ideal_root_bytes=host.mail.ideal_bytes if (host := self.workers[self.root].core.host) else 0,
@@ -254,8 +254,13 @@ class Stage:
         self.kernel.after(self._redraw_s, self._redraw)
 
 
-def _moved(lane: Lane | None, now: float) -> Moved:
-    return Moved() if lane is None else Moved(lane.sent_bytes, lane.received_bytes, lane.transfer_j, lane.tail.joules(now))
+def _moved(lane: Lane | None) -> Moved:
+    return Moved() if lane is None else Moved(lane.sent_bytes, lane.received_bytes, lane.transfer_j)
+
+
+def first_at(accuracy: float, history: Sequence[RoundRecord]) -> RoundRecord | None:
+    """The first round that reaches this accuracy."""
+    return next((record for record in history if record.numbers.get("accuracy", 0.0) >= accuracy), None)
 
 
 def star(spec: dict[str, Any], nodes: int) -> list[StageTask]:

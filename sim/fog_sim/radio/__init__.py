@@ -1,1 +1,1 @@
-"""A simulated radio cell. Read `modes.py` first."""
+"""A simulated radio cell. Read `station.py` first."""

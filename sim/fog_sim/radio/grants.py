@@ -36,15 +36,6 @@ class Grant(Struct, frozen=True, kw_only=True):
     garbled: bool = False
     """The draw by that chance."""
 
-    @property
-    def send_s(self) -> float:
-        return self.bytes / self.bytes_s
-
-    @property
-    def send_j(self) -> float:
-        """Radiated energy."""
-        return self.power_w * self.send_s
-
 
 class LinkMode(Protocol):
     """The way in which a cell carries the updates of a round."""

@@ -1,4 +1,4 @@
-"""The link modes of a cell, and the job that runs under one."""
+"""The job that runs under the link mode of a cell."""
 
 from __future__ import annotations
 
@@ -10,16 +10,6 @@ from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import job_from
 from fog_sim.links import CellModel
-from fog_sim.radio.grants import LinkMode
-
-
-def mode_of(model: CellModel, seed: int) -> LinkMode | None:
-    """None: all nodes share the blocks at any time, and nothing is lost."""
-    if model.scheduler is not None:
-        from fog_sim.radio.scheduler import BlockScheduler
-
-        return BlockScheduler(model, seed)
-    return None
 
 
 def asking(spec: dict[str, Any], model: CellModel) -> dict[str, Any]:

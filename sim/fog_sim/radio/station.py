@@ -17,7 +17,6 @@ from fog_sim.costs import Costs
 from fog_sim.interfaces import Port
 from fog_sim.links import NodeModel
 from fog_sim.radio.grants import Applicant, Grant, LinkMode
-from fog_sim.radio.modes import mode_of
 from fog_sim.virtual_time import Kernel
 
 if TYPE_CHECKING:
@@ -77,8 +76,11 @@ class BaseStation:
             station = cls(air.channel, kernel, nodes)
             station.air = air
             return station
-        mode = mode_of(cell.model, cell.seed)
-        return None if mode is None else cls(mode, kernel, nodes)
+        if cell.model.scheduler is not None:
+            from fog_sim.radio.scheduler import BlockScheduler
+
+            return cls(BlockScheduler(cell.model, cell.seed), kernel, nodes)
+        return None
 
     def answer(self, question: Mapping[str, Any], peers: Mapping[str, Peer], job: JobFile, costs: Costs) -> tuple[Numbers, float]:
         """(numbers of the op `grant`, further seconds that it takes). peers: the root's table. A node outside the cell may always send."""

@@ -1,9 +1,8 @@
 """A backend without torch, for tests of everything but learning: whole numbers, so that every mean can be checked.
 
 A value is an `array('q')` of `size` numbers. `train` adds `gain(slot, round)` to each, `examples(slot)` is its
-weight, `mean` divides and rounds down: a job without losses ends with `expected(rounds, slots)`. A consensus among neighbours
-(`pair`, `mix`, `settle`) that has come to an end gives the same number as `mean`. Ops of one model over several sources are digests
-(fog_sim.standins.vertical).
+weight, `mean` divides and rounds down. A consensus among neighbours (`pair`, `mix`, `settle`) that has come to an end gives the same number as
+`mean`. Ops of one model over several sources are digests (fog_sim.standins.vertical).
 """
 
 from __future__ import annotations
@@ -11,15 +10,14 @@ from __future__ import annotations
 import math
 import struct
 from array import array
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
 
 from fog_common.errors import OpError, WireError
-from fog_common.telemetry.node_speed import Speed
-from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
-from fog_common.wire.data.inputs import ExampleSet, Inputs
+from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.anomaly_scores import scores_part
+from fog_learning.core.backend import BackendDefaults
 from fog_learning.core.evaluation_sums import regression_part
 from fog_learning.job.sections import JobFile
 from fog_learning.strategies.commands import add_each
@@ -46,15 +44,6 @@ def examples(slot: int) -> int:
     return 10 + slot % 7
 
 
-def expected(rounds: int, slots: Iterable[int], first: int = 0) -> int:
-    """Every number of the weights after so many rounds in which exactly these slots were averaged."""
-    members, value = list(slots), first
-    n = sum(examples(slot) for slot in members)
-    for round in range(1, rounds + 1):
-        value = sum(examples(slot) * (value + gain(slot, round)) for slot in members) // n
-    return value
-
-
 class Value:
     """weights (n = 0), or a sum of weights with n = Σ n · SCALE."""
 
@@ -69,7 +58,7 @@ class Value:
     __hash__ = None  # type: ignore[assignment]
 
 
-class StandinBackend:
+class StandinBackend(BackendDefaults):
     """size: numbers in a value (8 B each). options: of TorchBackend, ignored."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int, *, size: int = SIZE, **options: Any) -> None:
@@ -80,32 +69,6 @@ class StandinBackend:
 
     def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
         self.slots, self.roster_size = dict(slots), roster_size
-
-    @property
-    def classes(self) -> ClassSet | None:
-        return None
-
-    @property
-    def examples(self) -> ExampleSet | None:
-        return None
-
-    @property
-    def blocks(self) -> tuple[BlockReport, ...]:
-        return ()
-
-    @property
-    def weights(self) -> str:
-        return ""
-
-    @property
-    def layout(self) -> str:
-        return ""
-
-    def preflight(self) -> list[str]:
-        return []
-
-    def speed(self) -> Speed | None:
-        return None
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> tuple[dict[str, Value], dict[str, float]]:
         match op:

@@ -9,35 +9,17 @@ from typing import Any
 import msgspec
 
 from fog_common.errors import OpError
-from fog_common.telemetry.node_speed import Speed
-from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
-from fog_common.wire.data.inputs import ExampleSet, Inputs
-from fog_learning.core.backend import OpResult
+from fog_learning.core.backend import BackendDefaults, OpResult
 from fog_learning.job.sections import JobFile
 from fog_learning.strategies.commands import add_each
 from fog_sim.standins.shares_ops import OPS
 
 
-class SharesBackend:
-    """Keeps nothing of the job. options: of TorchBackend, ignored."""
-
-    classes: ClassSet | None = None
-    examples: ExampleSet | None = None
-    blocks: tuple[BlockReport, ...] = ()
-    weights = ""
-    layout = ""
+class SharesBackend(BackendDefaults):
+    """options: of TorchBackend, ignored."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int, **options: Any) -> None:
-        return None
-
-    def preflight(self) -> list[str]:
-        return []
-
-    def speed(self) -> Speed | None:
-        return None
-
-    def assign(self, slots: Mapping[str, int], roster_size: int, inputs: Inputs | None = None) -> None:
-        return None
+        self.job = job
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
         if op == "accumulate_all":

@@ -17,8 +17,6 @@ from fog_common.runtime.machine import Numbers
 SLOTS = 12
 Values = dict[str, Any]
 
-# -- ops on plain numbers: [parameter, share of slot 0, share of slot 1, …] --------------------
-
 
 def gain(slot: int) -> float:
     return math.sin(slot + 1.0)

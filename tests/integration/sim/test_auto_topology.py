@@ -8,12 +8,13 @@ from fog_lab.campaigns import chaos
 from fog_lab.papers.fog import trees
 from fog_learning.protocols.rounds import local_steps
 from fog_learning.validation.job_reader import job_from
-from fog_sim.costs import shares_backend, torch_backend
+from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.shape import Group, places
 from fog_sim.standins import shares_ops
 from fog_sim.world import Simulation
 from support.mobility import TWO_GROUPS, finished, on_a_line
+from support.shares import shares_backend
 
 SWAPPING = TWO_GROUPS | {3: [(10, 20), (11, 1020)], 6: [(10, 1020), (11, 20)]}
 

@@ -9,12 +9,13 @@ import msgspec
 import pytest
 
 from fog_common.runtime.checkpoints.record import Record
-from fog_sim.costs import OpenBackend, shares_backend, standin_backend
+from fog_sim.costs import OpenBackend, standin_backend
 from fog_sim.faults import Fault, Kind, Schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.shape import NodePlace
 from fog_sim.world import Simulation
 from support.endpoints import outstanding
+from support.shares import shares_backend
 
 LINK: Final = LinkModel(up_bytes_s=1e8, down_bytes_s=1e8, latency_s=0.002)
 QUICK: Final = NodeModel(save_s=0.001, op_overhead_s=1e-4, flops=1e12)

@@ -8,7 +8,7 @@ from fog_common.errors import ConfigError
 from fog_lab.campaigns import chaos
 from fog_learning.protocols.offload.movement.costs import by_pair
 from fog_learning.protocols.tree.graphs import edges_of, in_contact
-from fog_sim.costs import shares_backend, torch_backend
+from fog_sim.costs import torch_backend
 from fog_sim.links import fleet
 from fog_sim.mobility import contact_s
 from fog_sim.position_traces import load_tracks
@@ -16,6 +16,7 @@ from fog_sim.standins import shares_ops
 from fog_sim.world import Simulation
 from support import cli
 from support.mobility import TWO_GROUPS, finished, on_a_line
+from support.shares import shares_backend
 
 HEADER = "time_s,node,x_m,y_m\n"
 

@@ -13,9 +13,10 @@ from fog_lab.campaigns import chaos
 from fog_learning.protocols.evaluator.descriptor import Evaluator
 from fog_learning.protocols.evaluator.remote import ModelRated
 from fog_learning.validation.job_reader import job_from
-from fog_sim.costs import OpenBackend, shares_backend, torch_backend
+from fog_sim.costs import OpenBackend, torch_backend
 from fog_sim.faults import Fault, Kind, Schedule
 from fog_sim.world import Simulation
+from support.shares import shares_backend
 
 ELSEWHERE = {"by": "data_node"}
 

@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 
 from fog_lab.campaigns import chaos
-from fog_sim.costs import shares_backend, standin_backend
+from fog_sim.costs import standin_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
+from support.shares import shares_backend
 
 ROUNDS = 28
 STAR = {**chaos.JOB, "train": {"rounds": ROUNDS}}

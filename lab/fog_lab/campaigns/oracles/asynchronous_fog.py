@@ -47,7 +47,7 @@ class SiteBook(BufferBook):
         assert self.job.rounds is not None
         history = status["history"]
         violations = list(self.differences([record["order"] for record in history], self.decode(weights)))
-        return Verdict(violations, all(record["updates"] == self.job.rounds.buffer for record in history), frozenset())
+        return Verdict(violations, all(record["updates"] == self.job.rounds.buffer for record in history))
 
     def differences(self, orders: Orders, result: Arrays) -> Iterator[str]:
         """Say how the result differs from what the orders of rounds 1, 2 … give."""

@@ -43,7 +43,7 @@ class Verdict(NamedTuple):
     violations: list[str]
     whole: bool
     """Every round held every slot's update."""
-    counted: frozenset[tuple[int, int]]
+    counted: frozenset[tuple[int, int]] = frozenset()
     """(slot, round) of every update that is in the final weights."""
     trained: frozenset[tuple[int, int]] = frozenset()
     """(slot, round) of every update that was made from the weights with which the round finally began."""
@@ -93,11 +93,8 @@ class StarBook(StandinBackend):
         for record in reversed(status["history"]):
             mean = next((each for each in self._means.get(record["round"], ()) if each.weights == number), None)
             if mean is None:
-                return Verdict(
-                    [*violations, f"round {record['round']}: no mean of this run gives the weights that the next round began with"],
-                    False,
-                    frozenset(),
-                )
+                violations.append(f"round {record['round']}: no mean of this run gives the weights that the next round began with")
+                return Verdict(violations, False)
             own = [each for each in mean.members if each.round == record["round"]]
             if len(own) != record["updates"] or sum(examples(each.slot) for each in own) != record["examples"]:
                 slots_in = sorted(each.slot for each in own)
@@ -117,18 +114,21 @@ class StarBook(StandinBackend):
         return Verdict(violations, whole, frozenset(counted), frozenset(trained))
 
 
-class TreeBook(SharesBackend):
-    """The plain ops, with a check that the weights before each training are a mean with each slot once, at its own weight."""
-
-    TOLERANCE = 1e-6
-    """Largest accepted error of a share; a consensus ends with an error (docs/methods/fog.md)."""
+class SharesBook(SharesBackend):
+    """What the oracles on top of SharesBackend all record."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
         self.violations: list[str] = []
         self.trainings: set[tuple[int, int]] = set()
         """(slot, round) of every training that ran."""
-        self._federated = job.evaluation.where == "federated"
+
+
+class TreeBook(SharesBook):
+    """The plain ops, with a check that the weights before each training are a mean with each slot once, at its own weight."""
+
+    TOLERANCE = 1e-6
+    """Largest accepted error of a share; a consensus ends with an error (docs/methods/fog.md)."""
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> tuple[dict[str, Any], Numbers]:
         if op == "train":
@@ -154,9 +154,9 @@ class TreeBook(SharesBackend):
         whole = all(record["slots"] == wanted for record in status["history"])
         if whole and abs(final[0] - shares_ops.flat(len(status["history"]), wanted)) > self.TOLERANCE:
             violations.append("every slot was counted in every round, and the weights are not those of federated averaging")
-        if self._federated:
+        if self.job.evaluation.where == "federated":
             violations += self._misevaluated(status["history"], final[0], whole, wanted)
-        return Verdict(violations, whole, frozenset())
+        return Verdict(violations, whole)
 
     def _misevaluated(self, history: list[Mapping[str, Any]], result: float, whole: bool, slots: int) -> list[str]:
         """Check that each evaluation counts its slots once and, as far as the weights are known, that it is of its round's weights."""
@@ -171,7 +171,7 @@ class TreeBook(SharesBackend):
         return wrong
 
 
-class RingBook(SharesBackend):
+class RingBook(SharesBook):
     """The plain ops for peers of which each has a model of its own, with a check that nothing is added to a model or lost from it.
 
     The first model holds the same share of every slot. Shares add up to 1 from then on, whatever is averaged with whatever weights.
@@ -181,7 +181,6 @@ class RingBook(SharesBackend):
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
-        self.violations: list[str] = []
         self._last = LastModels()
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> tuple[dict[str, Any], Numbers]:
@@ -204,7 +203,7 @@ class RingBook(SharesBackend):
         self._judge("the final weights", self.decode(weights))
         wanted = len(list(slots))
         violations = [*self.violations, *self._last.violations(status, self.decode(weights))]
-        return Verdict(violations, all(record["updates"] == wanted for record in status["history"]), frozenset())
+        return Verdict(violations, all(record["updates"] == wanted for record in status["history"]))
 
 
 class JointBook(StandinBackend):
@@ -218,7 +217,7 @@ class JointBook(StandinBackend):
         found = unlike_one_process(
             status["history"], blake3(weights).hexdigest(), self.job.method, list(slots), self.job.evaluation.where == "federated"
         )
-        return Verdict(found, whole, frozenset())
+        return Verdict(found, whole)
 
 
 def unlike_one_process(

@@ -65,7 +65,7 @@ class BufferBook(StandinBackend):
         violations = violations or list(self._unlike(orders, weights))
         if self.job.evaluation.where == "federated" and not violations:
             violations = list(self._misevaluated(status["history"], weights))
-        return Verdict(violations, all(len(order) == self.job.rounds.buffer for order in orders), frozenset())
+        return Verdict(violations, all(len(order) == self.job.rounds.buffer for order in orders))
 
     def _misevaluated(self, history: Sequence[Mapping[str, Any]], weights: bytes) -> Iterator[str]:
         """Violations of: the result is evaluated, and each evaluation is one of its round's model. With compression only the result is known."""

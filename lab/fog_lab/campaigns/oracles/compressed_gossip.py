@@ -55,4 +55,4 @@ class CopyBook(VectorBook):
         wanted = len(list(slots))
         unmixed = [] if self.turns else ["no compressed turn has run"]
         violations = [*self.violations, *unmixed, *self._last.violations(status, self.decode(weights))]
-        return Verdict(violations, all(record["updates"] == wanted for record in status["history"]), frozenset())
+        return Verdict(violations, all(record["updates"] == wanted for record in status["history"]))

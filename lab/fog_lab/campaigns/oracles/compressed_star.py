@@ -41,7 +41,6 @@ class CodedBook(VectorBook):
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
-        self._stragglers = job.stragglers
         self.senders = SenderBooks(self.form, job.stragglers.late_rounds if job.stragglers.late == "accept" else 0)
         self.receipts: Receipts | None = None
         """Of the root's newest Save."""
@@ -97,9 +96,7 @@ class CodedBook(VectorBook):
             at = steps[-1].before
         means = [step.updates for step in reversed(steps) if step.updates]
         if at != self._first or len(means) != len(status["history"]):
-            return Verdict(
-                [*self.violations, f"the final weights lead back through {len(means)} means, and not to the first ones"], False, frozenset()
-            )
+            return Verdict([*self.violations, f"the final weights lead back through {len(means)} means, and not to the first ones"], False)
         violations, moved = list(self.violations), np.zeros(())
         for record, digests in zip(status["history"], means, strict=True):
             updates = [self.senders.updates[digest] for digest in digests]
@@ -107,7 +104,7 @@ class CodedBook(VectorBook):
             if (len(own), sum(map(examples, own))) != (record["updates"], record["examples"]):
                 violations.append(f"round {record['round']}: the history says {record['updates']} updates; slots {own} are in it")
             ages = [record["round"] - once.round for once in updates]
-            shares = [examples(self._slots[once.task]) * (1 + age) ** -self._stragglers.staleness for once, age in zip(updates, ages, strict=True)]
+            shares = [examples(self._slots[once.task]) * (1 + age) ** -self.job.stragglers.staleness for once, age in zip(updates, ages, strict=True)]
             moved = moved + np.average([once.decoded for once in updates], axis=0, weights=shares)
         way = self.form.vector(final).astype(np.float64) - self.form.vector(self.first_arrays()) + sum(step.dropped for step in steps)
         if (error := np.linalg.norm(way - moved) / np.linalg.norm(moved)) > TOLERANCE:
@@ -117,7 +114,7 @@ class CodedBook(VectorBook):
         bases = {digest for digest, source in self._references.items() if source in passed}
         violations += self.senders.verify(Counter(digest for digests in means for digest in digests), bases, self.receipts, dropped)
         wanted = len(list(slots))
-        return Verdict(violations, all(len(digests) == wanted for digests in means), frozenset())
+        return Verdict(violations, all(len(digests) == wanted for digests in means))
 
 
 def parts_of(state: object, kind: type[_Part]) -> Iterator[_Part]:

@@ -147,7 +147,7 @@ class CarryBook(VectorBook):
         if not math.isclose(named := history[-1].get("lost_norm", 0.0), sum(balance.lost_norms), rel_tol=1e-4, abs_tol=TOLERANCE):
             violations.append(f"residuals of the norms {balance.lost_norms} are lost, and the history says {named}")
         wanted = len(list(slots))
-        return Verdict(violations, all(record["slots"] == wanted for record in history), frozenset())
+        return Verdict(violations, all(record["slots"] == wanted for record in history))
 
 
 def _within(parts: Iterable[tuple[Made, float]]) -> list[tuple[Made, float]]:

@@ -39,7 +39,6 @@ class OutputBook(VectorBook):
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
-        self._regression = job.regression
         self._told: dict[int, ToldOutputs] = {}
         self._sums: dict[int, tuple[ToldOutputs, ...]] = {0: ()}
         self._made: dict[int, tuple[int, tuple[ToldOutputs, ...]]] = {}
@@ -57,7 +56,7 @@ class OutputBook(VectorBook):
                 return self._revisit(int(numbers["slot"]), int(numbers["round"]), inputs["model"], names["weights"])
             case "evaluate":
                 error = 1 / (1 + len(_past(inputs["weights"])))
-                scores = regression_part([error], [0.0], [1.0]) if self._regression else {"accuracy": 1 - error}
+                scores = regression_part([error], [0.0], [1.0]) if self.job.regression else {"accuracy": 1 - error}
                 return {}, {**scores, "loss": 1.0, "examples": 100.0}
         outputs, gives = run_plain(self, self.method.op(op), task, inputs, numbers)
         if op == "add_outputs":
@@ -79,7 +78,7 @@ class OutputBook(VectorBook):
         if any(before >= number for before, _ in past[:-1]):
             self.violations.append(f"slot {slot} trains in round {number} from a model that has the rounds {[before for before, _ in past[:-1]]}")
         outputs = np.random.default_rng([slot, *np.ravel(past)]).dirichlet(np.ones(CLASSES), CLASSES).astype(self.dtype)
-        outputs[slot % CLASSES] = -1.0 if self._regression else 0.0
+        outputs[slot % CLASSES] = -1.0 if self.job.regression else 0.0
         update = Arrays({"outputs": outputs})
         self._told[_name(update)] = ToldOutputs(slot, past, outputs)
         return {"weights": update, "own": Arrays({"past": np.array(past, np.int64)})}, {"examples": float(examples(slot)), "loss": 1.0}
@@ -97,7 +96,7 @@ class OutputBook(VectorBook):
         for record in reversed(status["history"]):
             number = record["round"]
             if name not in self._made:
-                return Verdict([*violations, f"round {number}: no op of this run made its consensus"], False, frozenset())
+                return Verdict([*violations, f"round {number}: no op of this run made its consensus"], False)
             name, updates = self._made[name]
             if (len(updates), sum(examples(update.slot) for update in updates)) != (record["updates"], record["examples"]):
                 violations.append(f"round {number}: the history says {record['updates']} updates; {sorted(each.slot for each in updates)} are in it")

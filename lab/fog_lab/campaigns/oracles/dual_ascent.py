@@ -48,7 +48,6 @@ class DualBook(VectorBook):
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
-        self._job = job
         self._ascents: dict[bytes, list[Ascent]] = defaultdict(list)
         self._entropies: dict[bytes, float] = {np.zeros((CLASSES, FEATURES + 1)).tobytes(): 0.0}
         """A sum -> the part of the dual objective that its duals give."""
@@ -81,9 +80,9 @@ class DualBook(VectorBook):
             counted = everyone - set(record["absent"])
             states = {each.after for each in self._takings[record["round"]] if each.before in states and each.slots == counted}
             if not states:
-                return Verdict([*self.violations, f"round {record['round']}: no closing has taken slots {sorted(counted)}"], False, frozenset())
+                return Verdict([*self.violations, f"round {record['round']}: no closing has taken slots {sorted(counted)}"], False)
         wrong = [] if any(relation == weights for _, relation in states) else ["the result is not the Ω that the history leads to"]
-        return Verdict([*self.violations, *wrong], not any(record["absent"] for record in status["history"]), frozenset())
+        return Verdict([*self.violations, *wrong], not any(record["absent"] for record in status["history"]))
 
     def _ascend(self, call: Arrays, before: Arrays | None, slot: int, number: int, steps: int) -> OpResult:
         dice, count = np.random.default_rng([3, slot]), examples(slot)
@@ -92,8 +91,8 @@ class DualBook(VectorBook):
         zeros = {"duals": np.zeros(targets.shape), "sum": np.zeros(call["sum"].shape)}
         own = Arrays({name: array.copy() for name, array in (before or zeros).items()})
         warm = np.array_equal(own["sum"], call["sum"])
-        rows, batches = batch_rows(np.random.default_rng([4, slot, number]).permutation(count), steps, self._job.train.batch_size)
-        measured = ascend(self._job.loss, call, own, rows, x[rows], targets[rows], batches)
+        rows, batches = batch_rows(np.random.default_rng([4, slot, number]).permutation(count), steps, self.job.train.batch_size)
+        measured = ascend(self.job.loss, call, own, rows, x[rows], targets[rows], batches)
         chances = targets - own["duals"]
         if max(np.abs(own["duals"].T @ x - own["sum"]).max(), -chances.min(), np.abs(chances.sum(1) - 1).max()) > TOLERANCE:
             self.violations.append(f"round {number}: the sum of slot {slot} is not that of feasible duals")
@@ -122,7 +121,7 @@ class DualBook(VectorBook):
             self.violations.append(f"round {min(numbers)}: the dual objective has fallen")
 
     def _models(self, sums: Array, relation: Arrays) -> Array:
-        method = self._job.method
+        method = self.job.method
         return np.tensordot(np.linalg.inv(2 * method["coupling"] * relation["omega"] + 2 * method["ridge"] * np.eye(len(sums))), sums, 1)
 
     def _dual(self, sums: Array, relation: Arrays) -> float:

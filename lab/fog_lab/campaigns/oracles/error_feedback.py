@@ -54,8 +54,6 @@ class SenderBooks:
         self._form, self._late_rounds = form, late_rounds
         self.updates: dict[int, CodedOnce] = {}
         """By the digest of the update."""
-        self.worst = 0.0
-        """The largest relative error that `verify` has found."""
         self._by_rest: dict[int, CodedOnce] = {}
         self._saved: dict[str, dict[int, SavedResidual]] = {}
         """Task -> digest of a residual -> its newest Save, the newest last."""
@@ -137,7 +135,6 @@ class SenderBooks:
         stranded = [once for once in life if once.round <= last.stranded and once.coded not in settled and not self._inside.get(once.coded)]
         computed = sum(once.computed for once in life) - sum(once.decoded for once in stranded)
         error = float(np.linalg.norm(computed - residual - sum(self.updates[digest].decoded for digest in counted)) / np.linalg.norm(computed))
-        self.worst = max(self.worst, error)
         violations = [f"{task}, rounds {life[0].round} to {life[-1].round}: the test oracle is off by {error:.3g}"] if error > TOLERANCE else []
         if told:
             wrong = [digest for digest, number, _ in unheard if number < life[-1].round - self._late_rounds]

@@ -19,9 +19,8 @@ RECENT: Final = 6
 
 def flat(model: Any) -> Array:
     """All values of a model, which is a list of numbers or arrays by name."""
-    return np.concatenate([np.ravel(each) for each in ([model[name] for name in sorted(model)] if isinstance(model, Mapping) else [model])]).astype(
-        float
-    )
+    parts = [model[name] for name in sorted(model)] if isinstance(model, Mapping) else [model]
+    return np.concatenate([np.ravel(each) for each in parts]).astype(float)
 
 
 def scores(model: Any) -> dict[str, float]:

@@ -87,7 +87,7 @@ class LearnerBook(LearnerBackend):
             again = replay(self.job, self, [record["order"] for record in history])
             if self.decode(weights)["w"].tobytes() != again["w"].tobytes():
                 violations.append("the order in the history gives other weights")
-        return Verdict(violations, all(len(trainings) == len(history) for trainings in counted.values()), frozenset())
+        return Verdict(violations, all(len(trainings) == len(history) for trainings in counted.values()))
 
     def distance(self, weights: bytes, other: bytes) -> float:
         """Return the largest difference between two results."""

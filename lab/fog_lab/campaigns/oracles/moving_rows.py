@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from fog_common.runtime.machine import Numbers
-from fog_lab.campaigns.oracles.base import Verdict
+from fog_lab.campaigns.oracles.base import SharesBook, Verdict
 from fog_learning.core.array_backend import run_plain
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult
@@ -18,7 +18,6 @@ from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.offload.movement.costs import PARTS
 from fog_learning.strategies.fedavg import COUNT
-from fog_sim.standins.shares import SharesBackend
 
 RATE = 3
 """Rows that arrive at each slot in an interval."""
@@ -27,7 +26,7 @@ SETTLED = 4
 COUNTS = "rows.weight"
 
 
-class RowBook(SharesBackend):
+class RowBook(SharesBook):
     """A row is `slot.interval.k`. Each has one way, if there is a plan: kept, sent to another slot, or discarded. Without a plan it is kept."""
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
@@ -39,9 +38,6 @@ class RowBook(SharesBackend):
         self.arrived: set[str] = set()
         """Without those that were discarded."""
         self.processed: set[str] = set()
-        self.violations: list[str] = []
-        self.trainings: set[tuple[int, int]] = set()
-        """(slot, round) of every training that ran."""
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
         outputs, gives = getattr(self, f"_{op}")(inputs, numbers)
@@ -102,7 +98,7 @@ class RowBook(SharesBackend):
             lost = sorted(row for row in self.arrived - self.processed if _interval(row) <= settled)
             if lost:
                 violations.append(f"{len(lost)} rows were neither processed nor discarded: {', '.join(lost[:4])}")
-        return Verdict(violations, not any(record["absent"] for record in history), frozenset())
+        return Verdict(violations, not any(record["absent"] for record in history))
 
 
 class CodedRowBook(RowBook):

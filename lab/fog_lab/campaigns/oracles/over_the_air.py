@@ -47,7 +47,7 @@ class AirBook(VectorBook):
         if (off := max(float(np.abs(tensor - model[name]).max()) for name, tensor in self.decode(weights).items())) > EXACT:
             violations.append(f"the final weights are {off:.3g} away from those of the history")
         violations += [task["note"] for task in status["tasks"] if "refused" in task["note"]]
-        return Verdict(violations, whole, frozenset())
+        return Verdict(violations, whole)
 
     def _next(self, model: Arrays, slots: tuple[int, ...], number: int, air: AirUplink, most_w: float) -> Arrays:
         """The weighted mean, plus the round's noise over eta and the examples."""

@@ -37,7 +37,7 @@ class PrivacyBook(VectorBook):
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
-        self.job, self._dice = job, np.random.default_rng(0)
+        self._dice = np.random.default_rng(0)
         self._keys: dict[tuple[int, Attempt], bytes] = {}
         self._thresholds: dict[tuple[int, Attempt], int] = {}
         self._masked: dict[bytes, tuple[bytes, Array]] = {}
@@ -100,7 +100,7 @@ class PrivacyBook(VectorBook):
                 self._require(
                     spent(entries, dp.delta) <= status["privacy"]["epsilon_spent"] <= dp.epsilon, f"{task['node']} has spent more than is shown"
                 )
-        return Verdict(list(self.violations), all(record["examples"] == sum(map(examples, slots)) for record in history), frozenset())
+        return Verdict(list(self.violations), all(record["examples"] == sum(map(examples, slots)) for record in history))
 
     def _require(self, holds: object, violation: str) -> None:
         if not holds and violation not in self.violations:

@@ -76,4 +76,4 @@ class StepCounter(StandinBackend):
                 violations.append(f"round {record['round']} has the evaluation of the model after {round(1000 * record['accuracy'])} steps")
         if all(record["accuracy"] is None for record in history):
             violations.append("no round was evaluated")
-        return Verdict(violations, False, frozenset())
+        return Verdict(violations, False)

@@ -97,7 +97,7 @@ class TeamBook:
                 wrong.append("nothing was lost, and the agents' networks differ from the undisturbed run's")
         if self._plan.share and whole and _bits(self.decode(weights)) != _bits(calm.weights):
             wrong.append("nothing was lost, and the result differs from the undisturbed run's")
-        return Verdict([*self.violations, *wrong], whole, frozenset())
+        return Verdict([*self.violations, *wrong], whole)
 
     def _stepped(self, playing: Any, moves: Iterable[bytes], over: bool) -> None:
         number, actions = self._running[id(playing)]

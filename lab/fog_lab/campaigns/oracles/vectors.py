@@ -7,13 +7,13 @@ from typing import Any, Final
 
 import numpy as np
 
+from fog_lab.campaigns.oracles.base import SharesBook
 from fog_learning.compression.vectors import VectorForm
 from fog_learning.core.array_backend import run_plain
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
-from fog_sim.standins.shares import SharesBackend
 from fog_sim.standins.shares_ops import examples
 
 SHAPES: Final = {"a.weight": (12, 10), "a.bias": (12,)}
@@ -22,7 +22,7 @@ TOLERANCE: Final = 1e-6
 """Relative error of a book."""
 
 
-class VectorBook(SharesBackend):
+class VectorBook(SharesBook):
     """A slot's training goes a part of the way to an optimum of its own, with noise that depends on slot and round."""
 
     untrained = frozenset({BUFFER})
@@ -31,9 +31,6 @@ class VectorBook(SharesBackend):
         super().__init__(job, slots, roster_size)
         self.method, self.dtype = method_of(job), np.dtype(job.train.dtype)
         self.form = VectorForm(self.first_arrays(), self.untrained)
-        self.violations: list[str] = []
-        self.trainings: set[tuple[int, int]] = set()
-        """(slot, round) of every training that ran."""
 
     def first_arrays(self) -> Arrays:
         dice = np.random.default_rng(0)

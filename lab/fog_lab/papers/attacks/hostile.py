@@ -13,7 +13,7 @@ from msgspec import Struct
 from fog_common.errors import OpError
 from fog_common.runtime.machine import Handle, Ref, Run
 from fog_lab.papers.backend import read_once
-from fog_lab.papers.base import ExperimentSettings, Outcome, TableRow, held, mean_std
+from fog_lab.papers.base import ExperimentSettings, Outcome, TableRow, held, mean_row, mean_std
 from fog_learning.core.backend import OpResult
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.aggregation import Rule
@@ -132,10 +132,8 @@ def run(settings: ExperimentSettings, fleet: HostileFleet | None = None, rules: 
         for attack in ATTACKS:
             for rule in rules:
                 found = accuracies[partition, attack, rule]
-                mean, std = mean_std(found)
                 lost[partition, attack, rule] = mean_std([best - each for best, each in zip(clean, found, strict=True)])[0]
-                more = {"lost": lost[partition, attack, rule], "values": found}
-                outcome.rows.append(TableRow(row=f"{partition}, {attack}", column=rule, ours=mean, std=std, unit="accuracy", more=more))
+                outcome.rows.append(mean_row(f"{partition}, {attack}", rule, found, "accuracy", more={"lost": lost[partition, attack, rule]}))
     outcome.findings = _verdicts(lost, rules)
     return outcome
 

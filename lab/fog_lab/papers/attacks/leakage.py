@@ -15,7 +15,7 @@ from torch import Tensor
 from fog_common.privacy.ledger import MemoryLedgers
 from fog_common.runtime.checkpoints.task_log import MemoryLog
 from fog_lab.papers.attacks.leakage_attacks import Rebuilt, invert_activations, match_gradient, scored
-from fog_lab.papers.backend import on_cpu, read_once
+from fog_lab.papers.backend import open_ops, read_once
 from fog_lab.papers.base import ExperimentSettings, Gallery, Outcome, TableRow, held, mean_std
 from fog_lab.testbed.secure_sum import SecureSum
 from fog_learning.compression.codecs.activations import decode_rows, encode_rows
@@ -129,7 +129,7 @@ def _trained(observer: Observer, seed: int) -> tuple[Any, Any]:
         "train": {"rounds": observer.training_rounds},
         "evaluation": {"where": "none"},
     }
-    run = run_local(job_from(observer._job(seed, None, **sections)), 2, on_cpu)
+    run = run_local(job_from(observer._job(seed, None, **sections)), 2, open_ops)
     return run.backend, run.weights
 
 

@@ -11,9 +11,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.wire.facts import NodeLink
-from fog_lab.papers.base import ExperimentSettings, Outcome, TableRow, held, mean_std
+from fog_lab.papers.base import ExperimentSettings, Outcome, held, mean_row
 from fog_lab.papers.compression.runs import CodecPair, LeanStar
-from fog_lab.papers.stage import CLOUD, Stage, StageTask, star
+from fog_lab.papers.stage import CLOUD, Stage, StageTask, first_at, star
 from fog_learning.compression.auto.ladder import ROUNDS
 from fog_sim.links import LAN, PRESETS, WIRED, LinkModel, NodeModel
 
@@ -50,8 +50,8 @@ def race(setting: LeanStar, links: Sequence[LinkModel], up: str, target: float, 
         return WIRED if task.slot < 0 else links[task.slot], None
 
     stage = Stage(spec, tasks, links=link, model=lambda task: CLOUD if task.slot < 0 else NODE, seed=seed)
-    history = stage.run(done=lambda history: any(record.numbers.get("accuracy", 0.0) >= target for record in history)).history
-    reached = next((record for record in history if record.numbers.get("accuracy", 0.0) >= target), None)
+    history = stage.run(done=lambda history: first_at(target, history) is not None).history
+    reached = first_at(target, history)
     last = reached or history[-1]
     return RaceEnd(reached is not None, last.round, last.closed_at, stage.root_state().note)
 
@@ -72,9 +72,8 @@ def run(
     for (name, up), runs in results.items():
         missed = sum(not each.arrived for each in runs)
         for column, values in (("seconds", [each.seconds for each in runs]), ("rounds", [float(each.rounds) for each in runs])):
-            mean, std = mean_std(values)
             note = f"{missed} of {len(runs)} seeds miss the target" if missed else ""
-            outcome.rows.append(TableRow(row=f"{name}: {up}", column=column, ours=mean, std=std, note=note, more={"values": values}))
+            outcome.rows.append(mean_row(f"{name}: {up}", column, values, note=note))
     for name in fleets:
         seconds = {up: fmean(each.seconds for each in runs) for (fleet, up), runs in results.items() if fleet == name}
         best = min(singles, key=seconds.__getitem__)

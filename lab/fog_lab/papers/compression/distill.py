@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, difference, held, mean_std
+from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, difference, held, mean_row
 from fog_lab.papers.compression.distill_runs import PARTITIONS, Classroom, Lesson
 
 LOCAL, FD, FEDMD, DSFL, FEDAVG, TERNARY, FEW_PUBLIC = "local", "FD", "FedMD", "DS-FL", "FedAvg", "FedAvg, ternary 1/100", "DS-FL, small public set"
@@ -87,11 +87,9 @@ def _payload(lessons: Sequence[Lesson]) -> float:
 
 
 def _row(case: tuple[str, str], lessons: Sequence[Lesson], room: Classroom) -> TableRow:
-    values = [lesson.accuracy for lesson in lessons]
-    mean, std = mean_std(values)
     notes = [] if case[1] == LOCAL else [f"{_payload(lessons) / room.rounds / 1e3:,.1f} kB per epoch"]
     notes += [f"prototype {PROTOTYPE[case]}"] if case in PROTOTYPE else []
-    return TableRow(row=case[0], column=case[1], ours=mean, std=std, unit="accuracy", note=", ".join(notes), more={"values": values})
+    return mean_row(*case, [lesson.accuracy for lesson in lessons], "accuracy", note=", ".join(notes))
 
 
 def _bytes_table(lessons: Lessons, room: Classroom) -> ResultTable:

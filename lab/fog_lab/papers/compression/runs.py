@@ -7,7 +7,7 @@ from typing import Any, Final, Literal
 from msgspec import Struct, field
 
 from fog_common.wire.byte_counters import ByteUse
-from fog_lab.papers.stage import CLOUD, Finished, Stage, star
+from fog_lab.papers.stage import CLOUD, Finished, Stage, first_at, star
 from fog_learning.job.compression_scheme import Scheme
 from fog_sim.links import LAN, NodeModel
 
@@ -119,7 +119,7 @@ class LeanStar(Struct, frozen=True, kw_only=True):
         )
         seen: dict[int, tuple[LinkBytes, dict[ByteUse, int]]] = {}
         stage.on_round = lambda number: seen.update({number: (self._link_bytes(run := stage.so_far(), stage.root), run.parts)})
-        run = stage.run(done=lambda history: target is not None and any(record.numbers.get("accuracy", 0.0) >= target for record in history))
+        run = stage.run(done=lambda history: target is not None and first_at(target, history) is not None)
         accuracies = [record.numbers.get("accuracy") for record in run.history]
         last = (target and Course(accuracies, [], {}).rounds_to(target)) or len(accuracies)
         return Course(accuracies[:last], [seen[number][0] for number in range(1, last + 1)], seen[last][1])

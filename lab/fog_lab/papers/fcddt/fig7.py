@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from functools import partial
+from statistics import fmean
 
 import msgspec
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, TableRow, find_data, mean_std
+from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, find_data, mean_row
 from fog_lab.papers.fcddt.training import COMMON, SIMULATED, ByteLedger, Setup, bytes_per_step, training_rows
 
 BATCHES = (10, 25, 50, 100, 200, 400)
@@ -20,15 +21,7 @@ def run(settings: ExperimentSettings, setup: Setup | None = None, batches: tuple
     seeds, steps = settings.repeat(full=3, quick=1), QUICK_STEPS if settings.quick else STEPS
     base = setup or Setup(data=find_data(("cifar10", "cifar10-subset"), settings.env), model={"name": "lenet5"}, steps=steps, lr=0.05, momentum=0.9)
     outcome = Outcome(
-        setting={
-            "data": base.data,
-            "model": base.model["name"],
-            "nodes": base.nodes,
-            "steps": base.steps,
-            "learning rate": base.lr,
-            "momentum": base.momentum,
-            "seeds": list(seeds),
-        },
+        setting=base.setting(seeds),
         assumptions=[
             *COMMON[:1],
             "The paper's figure is VGG-16 on CIFAR-10 on a GPU; here the model is LeNet-5, which a CPU can do. B is the batch of one node.",
@@ -42,10 +35,8 @@ def run(settings: ExperimentSettings, setup: Setup | None = None, batches: tuple
     for (batch, each), done in zip(setups.items(), runs.values(), strict=True):
         accuracies, moved = [one.accuracy() for one in done], bytes_per_step(each, "FCDDT", done[-1], rows)
         ledger.add(f"B={batch}", found=moved)
-        mean, std = mean_std(accuracies)
-        points.append((float(batch), mean))
-        more = {"batch": batch, **moved.as_json(), "values": accuracies}
-        outcome.rows.append(TableRow(row=f"B={batch}", column="FCDDT", ours=mean, std=std, unit="accuracy", more=more))
+        points.append((float(batch), fmean(accuracies)))
+        outcome.rows.append(mean_row(f"B={batch}", "FCDDT", accuracies, "accuracy", more={"batch": batch, **moved.as_json()}))
     outcome.tables.append(ledger.table())
     outcome.plots = [
         Plot(name="batch", title="Accuracy by batch size", x="batch of one node", y="accuracy", lines=[Line("FCDDT", points)], log_x=True)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from functools import partial
+from statistics import fmean
 from typing import Final
 
 import msgspec
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, TableRow, find_data, held, mean_std
+from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, find_data, held, mean_row
 from fog_lab.papers.fcddt.training import COMMON, SIMULATED, ByteLedger, Setup, bytes_per_step, training_rows
 
 NODES: Final = 20
@@ -32,15 +33,7 @@ def run(
         redraw_s=0.005,
     )
     outcome = Outcome(
-        setting={
-            "data": base.data,
-            "model": base.model["name"],
-            "p": base.nodes,
-            "steps": base.steps,
-            "learning rate": base.lr,
-            "momentum": base.momentum,
-            "seeds": list(seeds),
-        },
+        setting=base.setting(seeds, "p"),
         assumptions=[
             *COMMON[:1],
             f'p = {base.nodes}: not given in the paper; "even with four FNs" at rate 0.8 fits 20. '
@@ -64,9 +57,9 @@ def run(
     for (batch, rate), done in zip(points, runs.values(), strict=True):
         accuracies, moved = [one.accuracy() for one in done], bytes_per_step(points[batch, rate], "FCDDT", done[-1], rows)
         ledger.add(f"batch {batch}", f"rate {rate:g}", found=moved)
-        accuracy[batch, rate], std = mean_std(accuracies)
-        more = {"batch": batch, "straggler_rate": rate, "p": base.nodes, **moved.as_json(), "values": accuracies}
-        outcome.rows.append(TableRow(row=f"batch {batch}", column=f"rate {rate:g}", ours=accuracy[batch, rate], std=std, unit="accuracy", more=more))
+        accuracy[batch, rate] = fmean(accuracies)
+        more = {"batch": batch, "straggler_rate": rate, "p": base.nodes, **moved.as_json()}
+        outcome.rows.append(mean_row(f"batch {batch}", f"rate {rate:g}", accuracies, "accuracy", more=more))
     lines = [Line(f"batch {batch}", [(rate, accuracy[batch, rate]) for rate in shares]) for batch in batches]
     outcome.plots = [Plot(name="stragglers", title=f"Accuracy by straggler rate, p = {base.nodes}", x="straggler rate", y="accuracy", lines=lines)]
     outcome.tables.append(ledger.table())

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from functools import partial
+from statistics import fmean
 from typing import Any, Final
 
-from fog_lab.papers.base import Column, ExperimentSettings, Line, Outcome, Plot, TableRow, held, mean_std
-from fog_lab.papers.fcddt.training import COMMON, SIMULATED, ByteLedger, Setup, bytes_per_step, mean_curve, training_rows
+from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, held, mean_row
+from fog_lab.papers.fcddt.training import COMMON, SIMULATED, ByteLedger, Column, Setup, bytes_per_step, mean_curve, training_rows
 
 PAPER: Final[dict[str, dict[Column, float]]] = {
     "MLP": {"CC": 0.90, "FL": 0.90, "FCDDT": 0.89},
     "CNN": {"CC": 0.96, "FL": 0.96, "FCDDT": 0.96},
 }
 MODELS: Final[dict[str, dict[str, Any]]] = {"MLP": {"name": "mlp", "hidden": [64]}, "CNN": {"name": "cnn"}}
-CUT: Final = {"MLP": 1, "CNN": 1}
 STEPS: Final = 300
 QUICK_STEPS: Final = 150
 RATINGS: Final = 6
@@ -27,7 +27,7 @@ def run(settings: ExperimentSettings, data: str = "mnist", steps: int | None = N
     seeds = settings.repeat(full=5)
     rows = training_rows(data, settings)
     outcome = Outcome(assumptions=list(COMMON), simulated=list(SIMULATED))
-    setups = {name: Setup(data=data, model=MODELS[name], steps=count, cut=CUT[name], ratings=RATINGS) for name in models}
+    setups = {name: Setup(data=data, model=MODELS[name], steps=count, ratings=RATINGS) for name in models}
     one = next(iter(setups.values()))
     outcome.setting = {
         "nodes": one.nodes,
@@ -55,10 +55,8 @@ def compare(
     for column, runs in settings.by_seed({column: partial(setup.run, column) for column in COLUMNS}, seeds, name).items():
         accuracies, curves = [done.accuracy() for done in runs], [setup.curve(column, done) for done in runs]
         sizes = bytes_per_step(setup, column, runs[-1], rows)
-        mean, std = mean_std(accuracies)
-        means[column] = mean
-        more = {**sizes.as_json(), "values": accuracies}
-        outcome.rows.append(TableRow(row=name, column=column, paper=paper.get(column), ours=mean, std=std, unit="accuracy", more=more))
+        means[column] = fmean(accuracies)
+        outcome.rows.append(mean_row(name, column, accuracies, "accuracy", paper.get(column), more=sizes.as_json()))
         ledger.add(name, column, found=sizes)
         lines.append(Line(column, mean_curve(curves)))
         if column in paper:

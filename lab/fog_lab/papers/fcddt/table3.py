@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from fog_lab.papers.base import Column, ExperimentSettings, Outcome, TableRow, find_data
+from fog_lab.papers.base import ExperimentSettings, Outcome, TableRow, find_data
 from fog_lab.papers.fcddt.table2 import COLUMNS, RATINGS, compare
-from fog_lab.papers.fcddt.training import COMMON, SIMULATED, ByteLedger, Setup, training_rows
+from fog_lab.papers.fcddt.training import COMMON, SIMULATED, ByteLedger, Column, Setup, training_rows
 
 PAPER: Final[dict[str, dict[Column, float]]] = {"LeNet5": {"CC": 0.445, "FL": 0.45, "FCDDT": 0.45}, "VGG16": {"CC": 0.93, "FL": 0.92, "FCDDT": 0.885}}
 STEPS, QUICK_STEPS = 1000, 200

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from math import ceil, lcm
 from statistics import fmean
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -44,7 +44,7 @@ class PlacementCase(Struct, frozen=True):
     learning: Learning
 
 
-class MeanCost(Struct, frozen=True):
+class MeanCost(NamedTuple):
     """Means over the seeds."""
 
     delay_us: float
@@ -162,7 +162,7 @@ def _ratios(outcome: Outcome, means: dict[tuple[int, str], MeanCost], fcddt: str
             for above, below in pairs:
                 name = fcddt if below == "FCDDT" else below
                 theirs = paper[above][index] / paper[below][index]  # type: ignore[index]
-                ours = _figure(means[nodes, above], index) / _figure(means[nodes, name], index)
+                ours = means[nodes, above][index] / means[nodes, name][index]
                 if name != "FL" or fcddt == "FCDDT":  # CC/FL once
                     outcome.rows.append(TableRow(row=f"{nodes} FNs", column=f"{above}/{name} {unit}", paper=theirs, ours=ours, unit="ratio"))
                 cells.append(f"{ours:.2f} ({theirs:.2f})")
@@ -171,13 +171,9 @@ def _ratios(outcome: Outcome, means: dict[tuple[int, str], MeanCost], fcddt: str
     outcome.tables.append(ResultTable(f"Ratios with {fcddt}, ours (paper's)", ["FNs", *columns], shown))
 
 
-def _figure(mean: MeanCost, index: int) -> float:
-    return (mean.delay_us, mean.load)[index]
-
-
 def _judge(outcome: Outcome, means: dict[tuple[int, str], MeanCost], fcddt: str, where: str = "") -> None:
     for index, what in enumerate(("delay", "bandwidth")):
-        wrong = [str(n) for n in PAPER if not _figure(means[n, fcddt], index) < _figure(means[n, "FL"], index) < _figure(means[n, "CC"], index)]
+        wrong = [str(n) for n in PAPER if not means[n, fcddt][index] < means[n, "FL"][index] < means[n, "CC"][index]]
         how = f"wrong at {', '.join(wrong)} FNs" if wrong else "at every size"
         outcome.findings.append(held(f"{where}order {fcddt} < FL < CC in {what}, 4 to 18 FNs", not wrong, how))
 

@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from statistics import fmean
 from typing import Any, Final, Literal
 
 from msgspec import Struct
 
-from fog_lab.papers.base import Column, ExperimentSettings, ResultTable, held
+from fog_lab.papers.base import ExperimentSettings, ResultTable, held
 from fog_lab.papers.stage import Finished, Stage, star
-from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec, resolve_model
 from fog_learning.protocols.star import traffic as fedavg
 from fog_learning.research.centralized import costs as centralized
 from fog_learning.research.fcddt import costs as fcddt
 from fog_learning.research.fcddt.messages import Plan, cut_at
-from fog_learning.validation.job_reader import job_from
 from fog_sim.links import LAN
 
+Column = Literal["CC", "FL", "FCDDT"]
 METHOD: Final[dict[Column, str]] = {"CC": "centralized", "FL": "fedavg", "FCDDT": "fcddt"}
 FLOAT: Final = 4
 
@@ -38,7 +38,6 @@ class Setup(Struct, frozen=True, kw_only=True):
     straggler_rate: float = 0.0
     cut: int = 1
     ratings: int = 1
-    train_limit: int | None = None
     redraw_s: float = 0.0
     spread: float = 0.0
     device: Literal["cpu", "cuda"] = "cpu"
@@ -62,7 +61,7 @@ class Setup(Struct, frozen=True, kw_only=True):
             "name": f"paper-{column.lower()}",
             "method": method,
             "model": self.model,
-            "data": {"name": self.data, **({"train_limit": self.train_limit} if self.train_limit else {})},
+            "data": {"name": self.data},
             "train": {"rounds": rounds, "batch_size": self.batch, "lr": self.lr, "momentum": self.momentum},
             "evaluation": {"every": every},
             "seed": seed,
@@ -81,8 +80,10 @@ class Setup(Struct, frozen=True, kw_only=True):
         rated = ((self.per_round(column) * record.round, record.numbers.get("accuracy")) for record in run.history)
         return [(float(step), accuracy) for step, accuracy in rated if accuracy is not None]
 
-    def job(self, column: Column = "FCDDT") -> JobFile:
-        return job_from(self.spec(column, 0), "the experiment's job")
+    def setting(self, seeds: Sequence[int], nodes_key: str = "nodes") -> dict[str, Any]:
+        """For the report of a figure."""
+        training = {"steps": self.steps, "learning rate": self.lr, "momentum": self.momentum}
+        return {"data": self.data, "model": self.model["name"], nodes_key: self.nodes, **training, "seeds": list(seeds)}
 
     def shape(self) -> ModelSpec:
         from fog_learning.data.known import known_shape
@@ -91,14 +92,14 @@ class Setup(Struct, frozen=True, kw_only=True):
 
     def run(self, column: Column, seed: int) -> Finished:
         """Run a column in the simulator, on a local network, with real tensors."""
-        from fog_lab.papers.backend import on_cpu, on_gpu
+        from fog_lab.papers.backend import open_ops
 
         spec = self.spec(column, seed)
         stage = Stage(
             spec,
             star(spec, self.nodes),
             links=lambda task: (LAN, None),
-            backend=on_gpu if self.device == "cuda" else on_cpu,
+            backend=partial(open_ops, device=self.device),
             seed=seed,
             redraw_s=self.redraw_s,
             spread=self.spread,

@@ -12,13 +12,12 @@ import numpy as np
 import torch
 from msgspec import convert
 
-from fog_lab.papers.backend import read_once
+from fog_lab.papers.backend import torch_ops
 from fog_lab.papers.fog.grid import ClusterSchedule, Workload
 from fog_learning.core.torch_weights import Weights
 from fog_learning.protocols.tree.consensus_head import Agreement
 from fog_learning.protocols.tree.graphs import metropolis
 from fog_learning.protocols.tree.messages import Consensus
-from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 
 
@@ -26,7 +25,7 @@ def accuracies(work: Workload, schedule: ClusterSchedule, seed: int) -> list[flo
     """Accuracy on the test part after each round of the cloud, until the target or the most trainings."""
     rounds, devices = work.most_trainings // schedule.period, work.clusters * schedule.size
     spec = work.spec(schedule, rounds, seed)
-    backend = TorchBackend(job_from(spec, "the experiment's job"), {}, devices, device="cpu", threads=1, evaluates=True, read=read_once)
+    backend = torch_ops(job_from(spec, "the experiment's job"), devices)
     examples = [len(backend.rows.train(slot)) for slot in range(devices)]
     tasks = work.tree(schedule.size)
     clusters = {head.name: {task.name: task.slot for task in tasks if task.parent == head.name} for head in tasks if head.role == "aggregator"}

@@ -10,16 +10,15 @@ from typing import Any, Final
 
 import torch
 
-from fog_lab.papers.backend import read_once
+from fog_lab.papers.backend import open_ops
 from fog_lab.papers.base import ExperimentSettings, Outcome, ResultTable, held, interval, seeded_row
-from fog_learning.core.backend import Backend, OpResult
+from fog_learning.core.backend import OpResult
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.core.source_contributions import GAIN, by_slot
 from fog_learning.job.sections import JobFile
 from fog_learning.strategies.shapley import exact_shapley
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
-from fog_sim.costs import Costs, model_costs
 from fog_sim.local import run_local
 
 NODES: Final = 8
@@ -69,14 +68,9 @@ class CopyBackend(TorchBackend):
 BACKENDS: Final = {HONEST: TorchBackend, UNCHANGED: UnchangedBackend, COPY: CopyBackend}
 
 
-def _backend(kind: type[TorchBackend], job: JobFile, slots: dict[str, int], size: int) -> tuple[Backend, Costs]:
-    backend = kind(job, slots, size, device="cpu", threads=1, evaluates=True, read=read_once)
-    return backend, model_costs(job, backend.models.spec, backend.rows.test_count(), size)
-
-
 def reported(way: str, rounds: int, seed: int, last_node: str | None = None, partition: str = "iid") -> list[float]:
     """Return each slot's gain as the job's root computes it. last_node: a key of BACKENDS, in place of the label noise."""
-    backend = partial(_backend, NoisyBackend if last_node is None else BACKENDS[last_node])
+    backend = partial(open_ops, kind=NoisyBackend if last_node is None else BACKENDS[last_node])
     job = _job(rounds, seed, contributions=SECTIONS[way], data={"partition": {"kind": partition}})
     history = run_local(job, NODES, backend).history
     return [sum(by_slot(record.numbers, GAIN)[slot] for record in history) for slot in range(NODES)]
@@ -84,7 +78,7 @@ def reported(way: str, rounds: int, seed: int, last_node: str | None = None, par
 
 def retrained(rounds: int, seed: int) -> list[float]:
     """Return the Shapley values of the game in which each subset of the nodes trains the whole job by itself."""
-    backend = _backend(NoisyBackend, _job(rounds, seed), {}, NODES)[0]
+    backend = open_ops(_job(rounds, seed), {}, NODES, NoisyBackend)[0]
 
     @cache
     def utility(slots: frozenset[int]) -> float:

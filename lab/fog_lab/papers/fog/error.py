@@ -11,13 +11,11 @@ import torch
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from fog_lab.papers.backend import read_once
+from fog_lab.papers.backend import open_ops
 from fog_lab.papers.base import ExperimentSettings, Outcome, held, interval, seeded_row
 from fog_lab.papers.stage import Stage, StageTask
-from fog_learning.core.backend import Backend, OpResult
-from fog_learning.job.sections import JobFile
+from fog_learning.core.backend import OpResult
 from fog_learning.protocols.tree.messages import BOUND
-from fog_sim.costs import Costs, model_costs
 from fog_sim.exact_consensus import ExactBackend
 from fog_sim.links import PRESETS, WIRED
 
@@ -76,15 +74,10 @@ class RingFleet(Struct, frozen=True, kw_only=True):
         heads = [StageTask(f"head-{at}", "aggregator", parent="server", site="hub") for at in range(self.clusters)]
         above = [head.name for head in heads for _ in range(self.members)]
         trainers = [StageTask(f"trainer-{slot}", "trainer", slot, head, "thing", head) for slot, head in enumerate(above)]
-        made: list[WatchedBackend] = []
-
-        def backend(job: JobFile, slots: dict[str, int], size: int) -> tuple[Backend, Costs]:
-            made.append(WatchedBackend(job, slots, size, device="cpu", threads=1, evaluates=True, read=read_once))
-            return made[0], model_costs(job, made[0].models.spec, made[0].rows.test_count(), size)
-
         tasks, links = [StageTask("server", "server", tier="cloud", site="cloud"), *heads, *trainers], PRESETS["fog"]
-        end = Stage(spec, tasks, links=lambda task: (links.link or WIRED, links.d2d), backend=backend, seed=seed).run()
-        ratios = [record.numbers[BOUND] / made[0].errors[record.round] for record in end.history]
+        stage = Stage(spec, tasks, links=lambda task: (links.link or WIRED, links.d2d), backend=partial(open_ops, kind=WatchedBackend), seed=seed)
+        end = stage.run()
+        ratios = [record.numbers[BOUND] / stage.backend.errors[record.round] for record in end.history]
         return ConsensusRun(
             fmean(record.numbers["accuracy"] for record in end.history[-5:]), end.sent["d2d"] / 1e6, end.history[-1].closed_at, ratios
         )

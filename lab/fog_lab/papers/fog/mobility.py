@@ -13,7 +13,7 @@ from msgspec.structs import asdict, replace
 
 from fog_common.errors import ConfigError, JobFailed
 from fog_lab.campaigns import chaos
-from fog_lab.papers.backend import on_cpu
+from fog_lab.papers.backend import open_ops
 from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, above, held, seeded_row
 from fog_sim.links import PRESETS, CellModel, Fleet, MobilityModel
 from fog_sim.world import Simulation
@@ -47,7 +47,7 @@ class MovingFleet(Struct, frozen=True, kw_only=True):
             "train": {"rounds": self.rounds},
             "seed": seed,
         }
-        world = Simulation(self.nodes, links, on_cpu, seed=seed)
+        world = Simulation(self.nodes, links, open_ops, seed=seed)
         trees = set[object]()
         world.nodes["cloud-1"].on_table = lambda table: trees.add(table.tree)
         world.start(600.0)

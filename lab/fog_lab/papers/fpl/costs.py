@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, Final
 
 from msgspec import Struct
 
-from fog_lab.papers.backend import read_once
+from fog_lab.papers.backend import open_ops
 from fog_lab.papers.fpl.learning import ARMS, SOURCES, FiveSources
 from fog_lab.papers.stage import Finished, Stage, StageTask, star
 from fog_learning.core.backend import OpResult
 from fog_learning.core.torch_weights import Weights
 from fog_learning.data.known import known_shape
-from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec, resolve_model
 from fog_learning.protocols.star import traffic as fedavg
 from fog_learning.research.centralized import costs as centralized
@@ -21,7 +21,6 @@ from fog_learning.research.vertical.costs import sizes
 from fog_learning.research.vertical.settings import JointSettings
 from fog_learning.validation.job_reader import resolve_method
 from fog_sim.cell import Cell, Terminal
-from fog_sim.costs import Costs, model_costs
 from fog_sim.exact_consensus import ExactBackend
 from fog_sim.links import WIRED, CellModel, LinkModel
 from fog_sim.runs.progress import listening
@@ -129,11 +128,6 @@ class RepeatingBackend(ExactBackend):
         return outputs, said
 
 
-def _backend(job: JobFile, slots: dict[str, int], roster_size: int) -> tuple[RepeatingBackend, Costs]:
-    backend = RepeatingBackend(job, slots, roster_size, device="cpu", threads=1, evaluates=True, read=read_once)
-    return backend, model_costs(job, backend.models.spec, backend.rows.test_count(), roster_size)
-
-
 def expense(setup: FiveSources, arm: str, seed: int) -> TrainingExpense:
     """From the first two epochs. seed: of the places of the sources in the cell."""
     with listening(lambda fraction: None):  # the progress of one stage is not that of all three
@@ -166,4 +160,4 @@ def _simulated(setup: FiveSources, arm: str, seed: int, rounds: int, wired: bool
     def links(task: StageTask) -> tuple[LinkModel | Terminal, None]:
         return (WIRED if wired or task.tier == "cloud" else cell.terminal(f"source-{task.slot}")), None
 
-    return Stage(spec, star(spec, len(SOURCES)), links=links, backend=_backend).run()
+    return Stage(spec, star(spec, len(SOURCES)), links=links, backend=partial(open_ops, kind=RepeatingBackend)).run()

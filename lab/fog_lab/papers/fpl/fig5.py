@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fog_lab.papers.base import ExperimentSettings, Outcome, Plot, TableRow, above, mean_std
+from fog_lab.papers.base import ExperimentSettings, Outcome, Plot, above, mean_row
 from fog_lab.papers.fpl.learning import ARMS, FiveSources
 from fog_lab.papers.fpl.runs import JOINT, loss_lines, report, runs
 
@@ -14,9 +14,7 @@ def run(settings: ExperimentSettings, setup: FiveSources | None = None) -> Outco
     epochs = {arm: found.each(arm, lambda curve: float(curve.epochs)) for arm in ARMS}
     for arm in ARMS:
         losses = found.each(arm, lambda curve: curve.best.loss)
-        for column, values, unit in (("epochs to the minimum", epochs[arm], "epochs"), ("lowest validation loss", losses, "nats")):
-            mean, std = mean_std(values)
-            outcome.rows.append(TableRow(row=arm, column=column, ours=mean, std=std, unit=unit, more={"values": values}))
+        outcome.rows += [mean_row(arm, "epochs to the minimum", epochs[arm], "epochs"), mean_row(arm, "lowest validation loss", losses, "nats")]
     outcome.plots = [Plot(name="loss", title="Validation loss", x="epoch", y="cross entropy", lines=loss_lines(found))]
     for joint in JOINT:
         outcome.findings += [

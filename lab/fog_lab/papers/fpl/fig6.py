@@ -6,11 +6,12 @@ import time
 from collections.abc import Callable
 from functools import partial
 from itertools import pairwise, product
+from statistics import fmean
 from typing import Final
 
 from msgspec.structs import replace
 
-from fog_lab.papers.base import ExperimentSettings, Outcome, ResultTable, TableRow, above, held, mean_std
+from fog_lab.papers.base import ExperimentSettings, Outcome, ResultTable, TableRow, above, held, mean_row, points_above
 from fog_lab.papers.fpl.costs import break_even, epoch_bytes, image_bytes, parameters
 from fog_lab.papers.fpl.learning import ARMS, SOURCES, VIEWS, FiveSources, LearningCurve, learner
 from fog_lab.papers.fpl.runs import AVERAGED, JOINT, FiveSourceRuns, expenses, report, runs
@@ -45,48 +46,32 @@ def run(settings: ExperimentSettings, setup: FiveSources | None = None) -> Outco
 
 
 def _accuracy(outcome: Outcome, found: FiveSourceRuns) -> None:
-    def row(arm: str, column: str, values: list[float]) -> None:
-        mean, std = mean_std(values)
-        outcome.rows.append(TableRow(row=arm, column=column, ours=mean, std=std, unit="accuracy", more={"values": values}))
-
     joint = {arm: found.each(arm, lambda curve: curve.best.together) for arm in (*JOINT, "SL")}
-    for arm, values in joint.items():
-        row(arm, "accuracy", values)
+    outcome.rows += [mean_row(arm, "accuracy", values, "accuracy") for arm, values in joint.items()]
     read = {(arm, reading): found.each(arm, value) for arm in SEPARATE for reading, value in READINGS.items()}
-    for (arm, reading), values in read.items():
-        row(arm, f"accuracy, {reading}", values)
-    alone = [[arm, *(f"{mean_std(found.each(arm, _alone(slot)))[0]:.3f}" for slot in SOURCES)] for arm in SEPARATE]
+    outcome.rows += [mean_row(arm, f"accuracy, {reading}", values, "accuracy") for (arm, reading), values in read.items()]
+    alone = [[arm, *(f"{fmean(curve.best.alone[slot] for curve in found.curves[arm]):.3f}" for slot in SOURCES)] for arm in SEPARATE]
     outcome.tables.append(ResultTable("Accuracy of each source alone", ["method", *VIEWS], alone))
-    later = [[arm, f"{mean_std(found.each(arm, lambda curve: curve.ratings[-1].together))[0]:.3f}"] for arm in ARMS]
+    later = [[arm, f"{fmean(curve.ratings[-1].together for curve in found.curves[arm]):.3f}"] for arm in ARMS]
     columns = ("method", "one answer, or the ensemble")
     outcome.tables.append(ResultTable("Accuracy where training stopped: it may still rise while the validation loss does", columns, later))
-
-    def points(what: str, ours: list[float], others: list[float], least: float = 0.0) -> str:
-        return above(what, ours, others, " points", 100.0, least)
-
     outcome.findings += [
-        points(f"accuracy: transfer images ({reading}) > FPL J→F2", read["transfer images", reading], joint["FPL J→F2"]) for reading in READINGS
+        points_above(f"accuracy: transfer images ({reading}) > FPL J→F2", read["transfer images", reading], joint["FPL J→F2"]) for reading in READINGS
     ]
-    outcome.findings += [points(f"accuracy: {a} > {b}", joint[a], joint[b]) for a, b in pairwise(joint)]
-    outcome.findings += [points(f"accuracy: SL > {arm} ({reading})", joint["SL"], read[arm, reading]) for arm in AVERAGED for reading in READINGS]
-    outcome.findings += [points(f"accuracy: {arm} is at most 1 point below SL", joint[arm], joint["SL"], -1.0) for arm in JOINT]
-    top, bottom = (mean_std(joint[arm])[0] for arm in ("FPL J→F2", "SL"))
+    outcome.findings += [points_above(f"accuracy: {a} > {b}", joint[a], joint[b]) for a, b in pairwise(joint)]
+    outcome.findings += [
+        points_above(f"accuracy: SL > {arm} ({reading})", joint["SL"], read[arm, reading]) for arm in AVERAGED for reading in READINGS
+    ]
+    outcome.findings += [points_above(f"accuracy: {arm} is at most 1 point below SL", joint[arm], joint["SL"], -1.0) for arm in JOINT]
+    top, bottom = (fmean(joint[arm]) for arm in ("FPL J→F2", "SL"))
     fits = {
-        arm: [
-            reading
-            for reading in READINGS
-            if (mean_std(read[arm, reading])[0] > top if arm not in AVERAGED else mean_std(read[arm, reading])[0] < bottom)
-        ]
+        arm: [reading for reading in READINGS if (fmean(read[arm, reading]) < bottom if arm in AVERAGED else fmean(read[arm, reading]) > top)]
         for arm in SEPARATE
     }
     said = "; ".join(f"{arm}: {' and '.join(readings) or 'neither'}" for arm, readings in fits.items())
     outcome.findings.append(
         f"Interpretation of the accuracy whose mean agrees with the paper (transfer images above FPL J→F2, gFL below SL): {said}."
     )
-
-
-def _alone(slot: int) -> Callable[[LearningCurve], float]:
-    return lambda curve: curve.best.alone[slot]
 
 
 def _parameters(outcome: Outcome, setup: FiveSources) -> None:
@@ -114,9 +99,7 @@ def _time_and_bytes(outcome: Outcome, settings: ExperimentSettings, found: FiveS
     for arm, each in expenses(settings, found, ARMS).items():
         whole = [one.of(curve.epochs) for one, curve in zip(each, found.curves[arm], strict=True)]
         seconds[arm], moved[arm] = [one.seconds for one in whole], [one.bytes for one in whole]
-        for column, values, unit in (("training time", seconds[arm], "s, simulated"), ("network overhead", moved[arm], "B")):
-            mean, std = mean_std(values)
-            outcome.rows.append(TableRow(row=arm, column=column, ours=mean, std=std, unit=unit, more={"values": values}))
+        outcome.rows += [mean_row(arm, "training time", seconds[arm], "s, simulated"), mean_row(arm, "network overhead", moved[arm], "B")]
         measured = each[0].epoch.bytes
         formula = epoch_bytes(setup, arm)
         more = f"{measured / formula:.3f}" if formula else "-"
@@ -126,7 +109,7 @@ def _time_and_bytes(outcome: Outcome, settings: ExperimentSettings, found: FiveS
             f"{formula:,.0f}",
             more,
             f"{max(0.0, each[0].start.bytes):,.0f}",
-            f"{mean_std([one.epoch.seconds for one in each])[0]:.1f}",
+            f"{fmean(one.epoch.seconds for one in each):.1f}",
         )
         rows.append([arm, *cells, f"{computing:.0%}"])
     columns = (

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy
 
 from fog_common.runtime.machine import Numbers
-from fog_lab.papers.backend import read_once
+from fog_lab.papers.backend import torch_ops
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.torch import TorchBackend
@@ -228,7 +228,7 @@ def _fast(weights: Weights) -> Weights:
 
 
 def opened(setup: FiveSources, arm: str, seed: int) -> TorchBackend:
-    backend = TorchBackend(setup.job(arm, seed), {}, len(SOURCES), device="cpu", threads=1, evaluates=True, read=read_once)
+    backend = torch_ops(setup.job(arm, seed), len(SOURCES))
     backend.models.module().to(memory_format=torch.channels_last)
     return backend
 

@@ -8,7 +8,7 @@ from statistics import fmean
 import torch
 from msgspec import Struct
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, TableRow, above, mean_std
+from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, above, mean_row
 from fog_lab.papers.fpl.learning import SOURCES, FiveSources, JointModel, opened
 from fog_lab.papers.fpl.runs import FULL, JOINT, QUICK
 from fog_learning.core.source_contributions import ADDS, SHARE
@@ -74,10 +74,7 @@ def _train(setup: FiveSources, arm: str, half: int, seed: int) -> tuple[list[Sou
 def _compare(outcome: Outcome, arm: str, half: int, noisy: list[list[SourceWorth]], clean: list[list[SourceWorth]]) -> None:
     states = {BEFORE: [run[half - 1] for run in clean], NOISY: [run[-1] for run in noisy], CLEAN: [run[-1] for run in clean]}
     for field, column in (("share", "share of the junction"), ("adds", "accuracy that the source adds"), ("accuracy", "accuracy")):
-        for state, found in states.items():
-            values = [getattr(each, field) for each in found]
-            mean, std = mean_std(values)
-            outcome.rows.append(TableRow(row=arm, column=f"{column}, {state}", ours=mean, std=std, unit="fraction", more={"values": values}))
+        outcome.rows += [mean_row(arm, f"{column}, {state}", [getattr(each, field) for each in found], "fraction") for state, found in states.items()]
     shares = {state: [each.share for each in found] for state, found in states.items()}
     outcome.findings += [
         above(f"{arm}: the share falls once the source is noise", shares[BEFORE], shares[NOISY], " points", 100.0),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import pairwise
 from typing import Final
 
-from fog_lab.papers.base import ExperimentSettings, Outcome, TableRow, above, mean_std
+from fog_lab.papers.base import ExperimentSettings, Outcome, TableRow, above, mean_row, mean_std
 from fog_lab.papers.fpl.fig6 import NETWORK
 from fog_lab.papers.fpl.learning import FiveSources
 from fog_lab.papers.fpl.runs import expenses, report, runs
@@ -46,16 +46,7 @@ def run(settings: ExperimentSettings, setup: FiveSources | None = None) -> Outco
         radio = mean_std([each.radio_j for each in spent[arm]])[0]
         carbon = GRAMS_PER_KWH / KWH
         outcome.rows += [
-            TableRow(
-                row=arm,
-                column="energy",
-                paper=kwh * KWH,
-                ours=mean,
-                std=std,
-                unit="J",
-                note=f"radio {radio / mean:.0%}",
-                more={"values": joules[arm]},
-            ),
+            mean_row(arm, "energy", joules[arm], "J", kwh * KWH, note=f"radio {radio / mean:.0%}"),
             TableRow(row=arm, column="energy to SL", paper=kwh / PAPER["SL"][0], ours=mean / least, unit="ratio"),
             TableRow(
                 row=arm, column="carbon", paper=grams, ours=carbon * mean, std=None if std is None else carbon * std, unit="g of CO2", note="derived"

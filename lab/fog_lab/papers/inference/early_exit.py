@@ -7,7 +7,7 @@ from functools import partial
 from statistics import fmean
 from typing import Final
 
-from fog_lab.papers.base import ExperimentSettings, Outcome, ResultTable, TableRow, held, mean_std
+from fog_lab.papers.base import ExperimentSettings, Outcome, ResultTable, TableRow, held, mean_row
 from fog_lab.papers.inference.early_exit_runs import PAYLOADS, PLACES, Carried, ExitFigures, ExitRun, ExitSetup
 
 ENVELOPE_BYTES: Final = 573
@@ -65,8 +65,7 @@ def _with_envelope(figures: ExitFigures) -> float:
 
 def _rows(data: str, runs: Sequence[ExitRun], plain: Sequence[float]) -> list[TableRow]:
     def row(name: str, column: str, values: Sequence[float], unit: str = "") -> TableRow:
-        mean, std = mean_std(values)
-        return TableRow(row=f"{data}, {name}", column=column, ours=mean, std=std, unit=unit, more={"values": list(values)})
+        return mean_row(f"{data}, {name}", column, values, unit)
 
     rows = [row("no side heads", "accuracy", plain), row("main head", "accuracy", [*map(_whole, runs)])]
     for place in (place for place, tiers in PLACES.items() if tiers):

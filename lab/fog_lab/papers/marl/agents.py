@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from statistics import fmean
 
 from msgspec.structs import replace
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, above, mean_std
+from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, above, mean_row
 from fog_lab.papers.marl.runs import JOINT, LOCAL, RATED, UAV, UavTeam, with_interval
 
 RANDOM = "random flight"
@@ -35,7 +34,7 @@ def run(settings: ExperimentSettings, team: UavTeam | None = None) -> Outcome:
     columns = ("UAVs", "joint actions", RANDOM, *names, *(f"CPU s, {name}" for name in names))
     lines = [Line(name, [(count, fmean(values[name])) for count, values in served.items()]) for name in (RANDOM, *names)]
     return Outcome(
-        rows=list(_rows(served)),
+        rows=[mean_row(f"{count} UAVs", name, values, "served fraction") for count, each in served.items() for name, values in each.items()],
         tables=[ResultTable("Served fraction, with 95 % intervals", columns, cells)],
         plots=[Plot(name="served", title=f"After {team.rounds * team.updates} updates", x="UAVs", y="served fraction", lines=lines)],
         setting=team.setting(seeds) | {"agents": list(teams)},
@@ -51,10 +50,3 @@ def run(settings: ExperimentSettings, team: UavTeam | None = None) -> Outcome:
         ],
         simulated=[LOCAL],
     )
-
-
-def _rows(served: Mapping[int, Mapping[str, Sequence[float]]]) -> Iterator[TableRow]:
-    for count, by_name in served.items():
-        for name, values in by_name.items():
-            mean, std = mean_std(values)
-            yield TableRow(row=f"{count} UAVs", column=name, ours=mean, std=std, unit="served fraction", more={"values": values})

@@ -20,13 +20,8 @@ def optimum(settings: UavSettings, agents: int) -> float | None:
     Requests are drawn after the move and independently, so no observation can add to it. None: more than MOST_PLACINGS ways to place the
     UAVs, or not the plain grid.
     """
-    side = settings.side
-    if side ** (2 * agents) > MOST_PLACINGS or (settings.space, settings.coverage, settings.base, settings.battery) != (
-        "grid",
-        "distance",
-        None,
-        None,
-    ):
+    side, is_plain = settings.side, (settings.space, settings.coverage, settings.base, settings.battery) == ("grid", "distance", None, None)
+    if side ** (2 * agents) > MOST_PLACINGS or not is_plain:
         return None
     field, cells = UavField(settings, agents), np.array(list(product(range(side), repeat=2)))
     reached = np.clip(cells + MOVES[:5, None], 0, side - 1).astype(int) @ (side, 1)

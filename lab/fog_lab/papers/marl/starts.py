@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, above, difference, mean_std
+from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, above, difference, mean_row
 from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
@@ -75,7 +75,7 @@ def run(settings: ExperimentSettings, trial: StartsTrial | None = None) -> Outco
     columns = {f"after {count} updates": _after(curves, index) for index, count in enumerate(updates)} | {span: means}
     lines = [Line(start, [(count, fmean(_after(curves, index)[start])) for index, count in enumerate(updates)]) for start in curves]
     return Outcome(
-        rows=[_row(start, column, values[start]) for start in curves for column, values in columns.items()],
+        rows=[mean_row(start, column, values[start], "served") for start in curves for column, values in columns.items()],
         tables=[_gains(columns)],
         plots=[Plot(name="served", title="Unseen layouts", x="updates", y="served fraction", lines=lines)],
         setting={name: getattr(trial, name) for name in trial.__struct_fields__} | {"learning rates": RATES, "seeds": list(seeds)},
@@ -97,11 +97,6 @@ def run(settings: ExperimentSettings, trial: StartsTrial | None = None) -> Outco
 
 def _after(curves: Curves, index: int) -> dict[str, list[float]]:
     return {start: [curve[index] for curve in each] for start, each in curves.items()}
-
-
-def _row(start: str, column: str, values: list[float]) -> TableRow:
-    mean, std = mean_std(values)
-    return TableRow(row=start, column=column, ours=mean, std=std, unit="served", more={"values": values})
 
 
 def _gains(columns: Mapping[str, Mapping[str, Sequence[float]]]) -> ResultTable:

@@ -7,7 +7,7 @@ from functools import partial
 from statistics import fmean
 from typing import Final
 
-from fog_lab.papers.base import Animation, ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, above, mean_std
+from fog_lab.papers.base import Animation, ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, above, mean_row
 from fog_lab.papers.marl.optimum import optimum
 from fog_lab.papers.marl.runs import LEARNERS, LOCAL, OWN, RATED, SMOOTHED, SPLIT, TEAM, UAV, Flown, UavTeam, UpdateBytes, with_interval
 
@@ -66,8 +66,7 @@ def _rows(runs: _Runs, served: Mapping[str, list[float]]) -> Iterator[TableRow]:
         row="qmix needs more than vdn", column="CPU", ours=more(*([run.cpu_s for run in runs[name]] for name in ("qmix", "vdn"))), unit="%"
     )
     for name, values in served.items():
-        mean, std = mean_std(values)
-        yield TableRow(row="served fraction", column=name, ours=mean, std=std, more={"values": values})
+        yield mean_row("served fraction", name, values)
 
 
 def _means(runs: _Runs) -> ResultTable:

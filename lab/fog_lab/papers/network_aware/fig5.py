@@ -7,9 +7,9 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from fog_lab.papers.base import ExperimentSettings, Outcome, held
+from fog_lab.papers.base import ExperimentSettings, Outcome, held, points_above
 from fog_lab.papers.network_aware.fleet import MovingFleet, mean
-from fog_lab.papers.network_aware.runs import falls, opened, points, steadily, sweep, train
+from fog_lab.papers.network_aware.runs import falls, opened, steadily, sweep, train
 
 
 def run(settings: ExperimentSettings, fleet: MovingFleet | None = None, sizes: Sequence[int] = (10, 20, 30, 40, 50)) -> Outcome:
@@ -35,5 +35,5 @@ def run(settings: ExperimentSettings, fleet: MovingFleet | None = None, sizes: S
     few, many = str(sizes[0]), str(sizes[-1])
     trained = {size: (fleets[size], partial(fleets[size].planned, "B")) for size in (few, many)}
     rated = train(outcome, settings, "nodes", trained, seeds, "MLP" if settings.quick else "CNN")
-    outcome.findings.append(points(f"accuracy rises from {few} to {many} nodes", rated[many], rated[few]))
+    outcome.findings.append(points_above(f"accuracy rises from {few} to {many} nodes", rated[many], rated[few]))
     return outcome

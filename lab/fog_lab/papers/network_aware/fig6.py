@@ -7,9 +7,9 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from fog_lab.papers.base import ExperimentSettings, Outcome
+from fog_lab.papers.base import ExperimentSettings, Outcome, points_above
 from fog_lab.papers.network_aware.fleet import MovingFleet
-from fog_lab.papers.network_aware.runs import falls, opened, points, steadily, sweep, train
+from fog_lab.papers.network_aware.runs import falls, opened, steadily, sweep, train
 
 BEST = 20
 """The paper's best period."""
@@ -35,5 +35,7 @@ def run(settings: ExperimentSettings, fleet: MovingFleet | None = None, periods:
     if settings.quick:
         cases = {period: cases[period] for period in (str(periods[0]), str(BEST), str(periods[-1]))}
     rated = train(outcome, settings, "period", cases, seeds, "MLP" if settings.quick else "CNN")
-    outcome.findings += [points(f"accuracy: {BEST} is better than {other}", rated[str(BEST)], rated[other]) for other in rated if other != str(BEST)]
+    outcome.findings += [
+        points_above(f"accuracy: {BEST} is better than {other}", rated[str(BEST)], rated[other]) for other in rated if other != str(BEST)
+    ]
     return outcome

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from fog_lab.papers.base import ExperimentSettings, Outcome, held
+from fog_lab.papers.base import ExperimentSettings, Outcome, held, points_above
 from fog_lab.papers.network_aware.fleet import MovingFleet, mean, random_graph
-from fog_lab.papers.network_aware.runs import falls, opened, points, sweep, train
+from fog_lab.papers.network_aware.runs import falls, opened, sweep, train
 from fog_learning.protocols.offload.movement.planning import cheapest_plan
 from fog_learning.protocols.offload.movement.problem import MovementPlan, MovementProblem
 
@@ -27,7 +27,7 @@ def run(settings: ExperimentSettings, fleet: MovingFleet | None = None, densitie
         falls("the fraction that is discarded", costs, "discarded"),
     ]
     rated = train(outcome, settings, "connectivity", {each: (fleet, cases[each]) for each in ("0.5", "1")}, seeds, "MLP" if settings.quick else "CNN")
-    outcome.findings.append(points("accuracy rises from 0.5 to 1", rated["1"], rated["0.5"]))
+    outcome.findings.append(points_above("accuracy rises from 0.5 to 1", rated["1"], rated["0.5"]))
     return outcome
 
 

@@ -7,14 +7,13 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from fog_lab.papers.backend import read_once
+from fog_lab.papers.backend import torch_ops
 from fog_lab.papers.network_aware.fleet import MovingFleet
 from fog_learning.core.torch_weights import Weights
 from fog_learning.data.splits.arrivals import arriving_rows
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.offload.movement.problem import MovementPlan, MovementProblem
 from fog_learning.training.backends.row_sources import as_sent
-from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 
 MODELS: Final[dict[str, dict[str, Any]]] = {"MLP": {"name": "mlp", "hidden": [64]}, "CNN": {"name": "cnn"}}
@@ -41,7 +40,7 @@ class PlannedTraining:
     def __init__(self, fleet: MovingFleet, model: str, seed: int, problem: MovementProblem, plan: MovementPlan) -> None:
         """problem: of the fleet and the seed."""
         self._fleet, self._plan = fleet, plan
-        self._backend = TorchBackend(job(fleet, model, seed), {}, fleet.nodes, device="cpu", threads=1, evaluates=True, read=read_once)
+        self._backend = torch_ops(job(fleet, model, seed), fleet.nodes)
         self._weights = self._backend.run("init", "", {}, {})[0]["weights"]
         self._kept, self._foreign = self._shared_out(problem, seed)
 

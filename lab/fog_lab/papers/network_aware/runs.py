@@ -7,7 +7,7 @@ from functools import partial
 from itertools import pairwise
 from typing import Final
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, above, held, mean_std
+from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, above, held, mean_row, mean_std
 from fog_lab.papers.network_aware.fleet import MovingFleet, PointCosts, mean
 from fog_lab.papers.network_aware.learning import accuracy
 from fog_learning.protocols.offload.movement.problem import MovementPlan, MovementProblem
@@ -85,11 +85,7 @@ def train(
     """Accuracy of each case, one per seed; adds rows."""
     runs = settings.by_seed({f"{x} {case}": partial(planned_accuracy, fleet, model, plans) for case, (fleet, plans) in cases.items()}, seeds, model)
     found = dict(zip(cases, runs.values(), strict=True))
-    for case in cases:
-        ours, std = mean_std(found[case])
-        outcome.rows.append(
-            TableRow(row=f"{x} {case}", column=f"accuracy, {model}", ours=ours, std=std, unit="accuracy", more={"values": found[case]})
-        )
+    outcome.rows += [mean_row(f"{x} {case}", f"accuracy, {model}", values, "accuracy") for case, values in found.items()]
     return found
 
 
@@ -105,8 +101,3 @@ def steadily(what: str, costs: Mapping[str, list[PointCosts]], part: str) -> str
     """Verdict that the mean falls from each case to the next."""
     means = [mean(each, part) for each in costs.values()]
     return held(f"{what} falls in each step", all(a > b for a, b in pairwise(means)), ", ".join(f"{each:.3f}" for each in means))
-
-
-def points(claim: str, ours: Sequence[float], others: Sequence[float], least: float = 0.0) -> str:
-    """Verdict on accuracies, in points."""
-    return above(claim, ours, others, " points", 100.0, least)

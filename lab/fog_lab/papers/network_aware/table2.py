@@ -9,10 +9,10 @@ from typing import Final
 import numpy as np
 from msgspec.structs import replace
 
-from fog_lab.papers.base import ExperimentSettings, Outcome, TableRow, mean_std
+from fog_lab.papers.base import ExperimentSettings, Outcome, mean_row, points_above
 from fog_lab.papers.network_aware.fleet import MovingFleet
 from fog_lab.papers.network_aware.learning import PlannedTraining
-from fog_lab.papers.network_aware.runs import opened, points
+from fog_lab.papers.network_aware.runs import opened
 from fog_learning.protocols.offload.movement.problem import MovementPlan, MovementProblem, plan_of
 from fog_sim.runs.progress import advance
 
@@ -39,14 +39,11 @@ def run(settings: ExperimentSettings, fleet: MovingFleet | None = None, models: 
             rated = {arm: [curve[at] for curve in curves] for arm, curves in found.items()}
             when = f"{at + 1} pass{'es' if at else ''}"
             for arm, values in rated.items():
-                ours, std = mean_std(values)
                 paper = PAPER[model][arm] if at == passes - 1 else None
-                outcome.rows.append(
-                    TableRow(row=model, column=f"{arm}, {when}", paper=paper, ours=ours, std=std, unit="accuracy", more={"values": values})
-                )
+                outcome.rows.append(mean_row(model, f"{arm}, {when}", values, "accuracy", paper))
             outcome.findings += [
-                points(f"{model}, {when}: network-aware is at most 1 point below federated", rated["network-aware"], rated["federated"], -1.0),
-                points(f"{model}, {when}: centralised is the best", rated["centralised"], rated["network-aware"]),
+                points_above(f"{model}, {when}: network-aware is at most 1 point below federated", rated["network-aware"], rated["federated"], -1.0),
+                points_above(f"{model}, {when}: centralised is the best", rated["centralised"], rated["network-aware"]),
             ]
     return outcome
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 from itertools import pairwise
+from statistics import fmean
 from typing import Final
 
 from msgspec.structs import replace
 
-from fog_lab.papers.base import ExperimentSettings, Outcome, ResultTable, TableRow, above, held, mean_std
+from fog_lab.papers.base import ExperimentSettings, Outcome, ResultTable, TableRow, above, held, mean_row, mean_std, points_above
 from fog_lab.papers.network_aware.fleet import SETTINGS, MovingFleet, Setting, mean
-from fog_lab.papers.network_aware.runs import PARTS, Plans, cost_seeds, opened, planned_accuracy, planned_costs, points
+from fog_lab.papers.network_aware.runs import PARTS, Plans, cost_seeds, opened, planned_accuracy, planned_costs
 
 PAPER: Final[dict[Setting, tuple[float, float]]] = {"A": (0.8289, 0.48), "B": (0.9024, 0.26), "C": (0.8924, 0.23), "D": (0.8210, 0.24)}
 """(accuracy, unit cost)."""
@@ -57,9 +58,8 @@ def _costs(outcome: Outcome, settings: ExperimentSettings, reading: str, fleet: 
     theirs = 1 - PAPER["B"][1] / PAPER["A"][1]
     for error_cost in ERROR_COSTS:
         saved = [1 - moved.unit / unmoved for moved, unmoved in zip(runs[f"B, f = {error_cost:g}"], units["A"], strict=True)]
-        ours, std = mean_std(saved)
-        name = f"saving of B against A, f = {error_cost:g}"
-        outcome.rows.append(TableRow(row=reading, column=name, paper=theirs, ours=ours, std=std, unit="fraction", more={"values": saved}))
+        ours = fmean(saved)
+        outcome.rows.append(mean_row(reading, f"saving of B against A, f = {error_cost:g}", saved, "fraction", theirs))
         if error_cost == fleet.error_cost:
             outcome.findings.append(held(f"{reading}: B saves at least the paper's {theirs:.0%}", ours >= theirs, f"{ours:.0%}"))
 
@@ -74,12 +74,10 @@ def _accuracies(outcome: Outcome, settings: ExperimentSettings, model: str, flee
     for reading in READINGS:
         found = {setting: runs[setting, reading] for setting in SETTINGS}
         for setting in SETTINGS:
-            ours, std = mean_std(found[setting])
-            paper, more = PAPER[setting][0] if model == "CNN" else None, {"values": found[setting]}
-            name = f"{setting}, {reading}"
-            outcome.rows.append(TableRow(row=name, column=f"accuracy, {model}", paper=paper, ours=ours, std=std, unit="accuracy", more=more))
+            paper = PAPER[setting][0] if model == "CNN" else None
+            outcome.rows.append(mean_row(f"{setting}, {reading}", f"accuracy, {model}", found[setting], "accuracy", paper))
         outcome.findings += [
-            points(f"{model}, {reading}: B is more accurate than A", found["B"], found["A"]),
-            points(f"{model}, {reading}: C is at most 2 points below B", found["C"], found["B"], -2.0),
-            *(points(f"{model}, {reading}: {a} is more accurate than {b}", found[a], found[b]) for a, b in pairwise(BEST_FIRST)),
+            points_above(f"{model}, {reading}: B is more accurate than A", found["B"], found["A"]),
+            points_above(f"{model}, {reading}: C is at most 2 points below B", found["C"], found["B"], -2.0),
+            *(points_above(f"{model}, {reading}: {a} is more accurate than {b}", found[a], found[b]) for a, b in pairwise(BEST_FIRST)),
         ]

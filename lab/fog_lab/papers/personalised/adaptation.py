@@ -7,7 +7,7 @@ from functools import partial
 from statistics import fmean
 from typing import Any, Final
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, above, difference, mean_std
+from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, difference, mean_row, mean_std, points_above
 from fog_lab.papers.personalised.adaptation_runs import FIXED, SIZES, STEPS, Accuracies, Recipe, UnlikeNodes
 
 MIXED, PAIRS = "Dirichlet 0.3", "2 shards"
@@ -78,9 +78,8 @@ def _rows(runs: MethodRuns) -> Iterator[TableRow]:
     for (part, name), each in runs.items():
         if name != LOCAL:
             values = (tuned if name == AVERAGED else fixed)(each, True, STEPS[-1])
-            (mean, std), column = mean_std(values), f"{name}, tuned" if name == AVERAGED else name
-            row, note = f"{part}, held-out nodes, {STEPS[-1]} steps", PROTOTYPE.get(name, "")
-            yield TableRow(row=row, column=column, ours=mean, std=std, unit="accuracy", note=note, more={"values": values})
+            column = f"{name}, tuned" if name == AVERAGED else name
+            yield mean_row(f"{part}, held-out nodes, {STEPS[-1]} steps", column, values, "accuracy", note=PROTOTYPE.get(name, ""))
 
 
 def _means(runs: MethodRuns) -> ResultTable:
@@ -132,16 +131,17 @@ def _plot(runs: MethodRuns, part: str) -> Plot:
 
 
 def _findings(runs: MethodRuns) -> Iterator[str]:
-    points = partial(above, unit=" points", scale=100.0)
     for part in PARTITIONS:
         plain = runs[part, AVERAGED]
         for name in (FIRST, SECOND):
             each, last = runs[part, name], STEPS[-1]
             claim = f"{part}: {name} is at parity with tuned fine-tuning on held-out nodes after {last} steps"
-            yield points(claim, fixed(each, True, last), tuned(plain, True, last), least=-PARITY)
+            yield points_above(claim, fixed(each, True, last), tuned(plain, True, last), least=-PARITY)
             for new, kind in GROUPS.items():
-                yield points(f"{part}: {name} is above fedavg on {kind} nodes after one step of {FIXED}", fixed(each, new, 1), fixed(plain, new, 1))
+                yield points_above(
+                    f"{part}: {name} is above fedavg on {kind} nodes after one step of {FIXED}", fixed(each, new, 1), fixed(plain, new, 1)
+                )
     for name in ("ditto", "fedper"):
         for other in (LOCAL, AVERAGED):
             claim = f"{MIXED}: on nodes that have trained, {name} is above {other} without adaptation"
-            yield points(claim, fixed(runs[MIXED, name], False, 0), fixed(runs[MIXED, other], False, 0))
+            yield points_above(claim, fixed(runs[MIXED, name], False, 0), fixed(runs[MIXED, other], False, 0))

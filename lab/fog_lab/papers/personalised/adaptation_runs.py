@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from statistics import fmean
 from typing import Any, Final
 
 from msgspec import Struct
 
-from fog_lab.papers.backend import read_once
+from fog_lab.papers.backend import open_ops
 from fog_lab.papers.stage import Stage, star
-from fog_learning.core.backend import Backend, OpResult
-from fog_learning.job.sections import JobFile
+from fog_learning.core.backend import OpResult
 from fog_learning.protocols.rounds.adaptation import adapted_name
 from fog_learning.training.backends.torch import TorchBackend
-from fog_sim.costs import Costs, model_costs
 
 STEPS: Final = (0, 1, 5, 20)
 FIXED: Final = 0.05
@@ -46,8 +45,10 @@ class Accuracies(Struct, frozen=True):
 class SweptBackend(TorchBackend):
     """Runs each of the job's adaptations also with the other step sizes, which saves a training for each."""
 
-    swept: dict[tuple[float, int, int], float]
-    """(size, steps, slot) -> accuracy"""
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self.swept: dict[tuple[float, int, int], float] = {}
+        """(size, steps, slot) -> accuracy"""
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
         for size in SIZES if op == "evaluate_adapted" else ():
@@ -85,13 +86,7 @@ class UnlikeNodes(Struct, frozen=True, kw_only=True):
     def accuracies(self, recipe: Recipe, seed: int) -> Accuracies:
         """Those of the size FIXED are the numbers of the job's last round."""
         spec, slots = self.spec(recipe, seed), range(self.nodes)
-        swept: dict[tuple[float, int, int], float] = {}
-
-        def backend(job: JobFile, roster: dict[str, int], size: int) -> tuple[Backend, Costs]:
-            ops = SweptBackend(job, roster, size, device="cpu", threads=1, evaluates=True, read=read_once)
-            ops.swept = swept
-            return ops, model_costs(job, ops.models.spec, ops.rows.test_count(), size)
-
-        numbers = Stage(spec, star(spec, self.nodes), backend=backend, seed=seed).run().history[-1].numbers
-        swept |= {(FIXED, steps, slot): numbers[adapted_name(steps, slot)] for steps in STEPS for slot in slots}
+        stage = Stage(spec, star(spec, self.nodes), backend=partial(open_ops, kind=SweptBackend), seed=seed)
+        numbers = stage.run().history[-1].numbers
+        swept = stage.backend.swept | {(FIXED, steps, slot): numbers[adapted_name(steps, slot)] for steps in STEPS for slot in slots}
         return Accuracies([[[swept[size, steps, slot] for slot in slots] for steps in STEPS] for size in SIZES], self.held_out)

@@ -8,8 +8,8 @@ from functools import partial
 from statistics import fmean, geometric_mean
 from typing import Any, Final
 
-from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, held, mean_std
-from fog_lab.papers.stragglers.fedbuff_runs import DROPPING, Race, RaceFleet
+from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot, ResultTable, TableRow, held, mean_row, mean_std
+from fog_lab.papers.stragglers.fedbuff_runs import DROPPING, SIMULATED, Race, RaceFleet
 
 TARGETS: Final = {"iid": 0.95, "shards": 0.90}
 BARS: Final = {"iid": 0.5, "shards": 1.0}
@@ -48,10 +48,7 @@ def run(settings: ExperimentSettings, fleet: RaceFleet | None = None, targets: M
             "Buffer and server step were chosen on the seeds 100 and 101.",
             f"A run ends after {RATINGS} evaluations, one without a target after {lasting}.",
         ],
-        simulated=[
-            "Training is real (torch, CPU), by the same state machines, transfer and messages as on a fleet.",
-            "Time is simulated: an op takes its FLOPs by the speed of its node, on a local network.",
-        ],
+        simulated=list(SIMULATED),
     )
 
 
@@ -67,9 +64,8 @@ def time_row(row: str, column: str, races: Sequence[Race]) -> TableRow:
 def _lowest(name: str, races: Sequence[Race]) -> TableRow:
     """The worst rating in the second half of each run."""
     lowest = [min(accuracy for _, accuracy in race.curve[len(race.curve) // 2 :]) for race in races]
-    mean, std = mean_std(lowest)
     note = f"best {fmean(max(accuracy for _, accuracy in race.curve) for race in races):.3f}"
-    return TableRow(row="iid, worst rating of the second half", column=name, ours=mean, std=std, unit="accuracy", note=note, more={"values": lowest})
+    return mean_row("iid, worst rating of the second half", name, lowest, "accuracy", note=note)
 
 
 def _table(races: Mapping[tuple[str, str], Sequence[Race]], seeds: Sequence[int]) -> ResultTable:

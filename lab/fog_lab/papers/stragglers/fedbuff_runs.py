@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from random import Random
 from statistics import fmean
 from typing import Any, Final
 
 from msgspec import Struct
 
-from fog_common.runtime.machine import RoundRecord
-from fog_lab.papers.stage import CLOUD, Stage, star
+from fog_lab.papers.stage import CLOUD, Stage, first_at, star
 from fog_sim.links import LAN, NodeModel
 
 QUORUM: Final = 0.8
 DROPPING: Final = {"stragglers": {"quorum": QUORUM, "mad_factor": 0.0, "grace_s": 0.0}}
 """Keys of a synchronous job whose rounds close as soon as the fastest 80 % have answered."""
+SIMULATED: Final = (
+    "Training is real (torch, CPU), by the same state machines, transfer and messages as on a fleet.",
+    "Time is simulated: an op takes its FLOPs by the speed of its node, on a local network.",
+)
 
 
 class Race(Struct, frozen=True):
@@ -31,11 +33,8 @@ class Race(Struct, frozen=True):
     def to(cls, target: float, stage: Stage) -> Race:
         """Run a job until its accuracy reaches the target."""
 
-        def until(history: Sequence[RoundRecord]) -> RoundRecord | None:
-            return next((record for record in history if record.numbers.get("accuracy", 0.0) >= target), None)
-
-        history = stage.run(done=lambda history: until(history) is not None).history
-        reached = until(history)
+        history = stage.run(done=lambda history: first_at(target, history) is not None).history
+        reached = first_at(target, history)
         counted = history[: (reached or history[-1]).round]
         return cls(
             None if reached is None else reached.closed_at,

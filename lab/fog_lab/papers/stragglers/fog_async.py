@@ -11,7 +11,7 @@ from msgspec import Struct
 from fog_lab.papers.base import ExperimentSettings, Line, Outcome, Plot
 from fog_lab.papers.stage import CLOUD, Stage, StageTask
 from fog_lab.papers.stragglers.fedbuff import time_row
-from fog_lab.papers.stragglers.fedbuff_runs import Race
+from fog_lab.papers.stragglers.fedbuff_runs import SIMULATED, Race
 from fog_sim.links import LAN, NodeModel
 
 TARGETS: Final = {"iid": 0.93, "shards": 0.85}
@@ -75,8 +75,5 @@ def run(settings: ExperimentSettings, fleet: SiteFleet | None = None, targets: M
             "With a quorum of 0.8, the root closes a round 0.05 s after the fast sites have answered, and drops the slow site's update.",
             "All jobs use the same learning rate, and are evaluated after about the same numbers of updates.",
         ],
-        simulated=[
-            "Training is real (torch, CPU), by the same state machines, transfer and messages as on a fleet.",
-            "Time is simulated: an op takes its FLOPs by the speed of its node, on a local network.",
-        ],
+        simulated=list(SIMULATED),
     )

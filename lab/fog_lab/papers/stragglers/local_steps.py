@@ -38,9 +38,8 @@ class PacedFleet(Struct, frozen=True, kw_only=True):
             "seed": seed,
         }
         link = PRESETS[links].link or WIRED
-        return Race.to(target, Stage(spec, star(spec, self.nodes), links=lambda task: (link if task.slot >= 0 else WIRED, None), seed=seed)).curve[
-            -1
-        ][0]
+        stage = Stage(spec, star(spec, self.nodes), links=lambda task: (link if task.slot >= 0 else WIRED, None), seed=seed)
+        return Race.to(target, stage).curve[-1][0]
 
 
 def run(settings: ExperimentSettings, fleet: PacedFleet | None = None, targets: Mapping[str, float] = TARGETS) -> Outcome:

@@ -14,7 +14,7 @@ from msgspec.structs import asdict, replace
 from fog_common.wire.control.slots import Slots
 from fog_lab.papers.backend import read_once
 from fog_lab.papers.base import ExperimentSettings, Outcome, TableRow, mean_std
-from fog_lab.papers.stage import CLOUD, Stage, star
+from fog_lab.papers.stage import CLOUD, Stage, first_at, star
 from fog_learning.job.participation import SAMPLING_RULES
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
@@ -52,7 +52,7 @@ class SampledFleet(Struct, frozen=True, kw_only=True):
         speeds = [self.flops / self.slower ** (place / (self.nodes - 1)) for place in places]
         stage = Stage(spec, tasks, links=lambda task: (LAN, None), model=lambda task: CLOUD if task.slot < 0 else NodeModel(flops=speeds[task.slot]))
         history = stage.run().history
-        reached = next((record for record in history if record.numbers["accuracy"] >= self.target), None)
+        reached = first_at(self.target, history)
         turns = [[record.round for record in history if Slots.in_bits(slot, record.slots)] for slot in range(self.nodes)]
         return {
             "rounds to the target": (reached or history[-1]).round,

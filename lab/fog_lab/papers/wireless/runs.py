@@ -22,14 +22,13 @@ class CellRun(Struct, frozen=True, kw_only=True):
     nodes: int
     cell: CellModel
     node: NodeModel = NodeModel()
-    root: NodeModel = CLOUD
 
     def stage(self, seed: int) -> Stage:
         """seed: of the job, the places and the fading."""
         spec = {"name": "wireless", **self.job, "seed": seed}
         rows = TorchBackend(job_from(spec), {}, self.nodes, device="cpu", threads=1, read=read_once).rows
         tasks = [task if task.slot < 0 else replace(task, rows=len(rows.train(task.slot))) for task in star(spec, self.nodes)]
-        return Stage(spec, tasks, model=lambda task: self.root if task.slot < 0 else self.node, cell=Cell(self.cell, seed), seed=seed)
+        return Stage(spec, tasks, model=lambda task: CLOUD if task.slot < 0 else self.node, cell=Cell(self.cell, seed), seed=seed)
 
     def play(self, seed: int, seconds: float | None = None) -> RadioReport:
         """seconds: of job time, after which no round counts; None: all rounds of the job."""

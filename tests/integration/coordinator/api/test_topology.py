@@ -17,7 +17,6 @@ from fog_common.wire import topics
 from fog_common.wire.api.fleet import TreeEntry
 from fog_common.wire.api.requests import PlanJob, ReadJob, ReadTree
 from fog_learning.validation.job_reader import job_from
-from fog_sim.costs import shares_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.shape import Group, NodePlace, load_shape, places, shape_for
@@ -25,6 +24,7 @@ from fog_sim.standins.shares_ops import SLOTS, flat, shares
 from fog_sim.world import Simulation
 from fogctl.show import draw, watch
 from support.few import few
+from support.shares import shares_backend
 
 UPLINK = LinkModel(up_bytes_s=1e5, down_bytes_s=1e5, latency_s=0.1)
 WIFI = LinkModel(up_bytes_s=1e6, down_bytes_s=1e6, latency_s=0.005)

@@ -9,9 +9,17 @@ import pytest
 
 from fog_common.errors import OpError, WireError
 from fog_learning.job.sections import JobFile
-from fog_sim.standins.integers import StandinBackend, Value, examples, expected
+from fog_sim.standins.integers import StandinBackend, Value, examples, gain
 
 JOB = JobFile(name="chaos", method={"name": "fedavg"}, model={"name": "mlp"})
+
+
+def expected(rounds: int, slots: range) -> int:
+    """Every number of the weights after so many rounds in which exactly these slots were averaged."""
+    value = 0
+    for round in range(1, rounds + 1):
+        value = sum(examples(slot) * (value + gain(slot, round)) for slot in slots) // sum(map(examples, slots))
+    return value
 
 
 def test_a_job_ends_with_the_expected_number_whatever_the_order():
