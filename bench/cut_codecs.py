@@ -15,7 +15,7 @@ from fog_common.wire.api.requests import ReadJob
 from fog_lab.papers.inference.early_exit_runs import LIMIT_S, ExitSetup
 from fog_learning.core.arrays import Array
 from fog_learning.core.costs.cut_codecs import CutCodec, cut_name
-from fog_learning.data import load_dataset
+from fog_learning.data.loading import load_dataset
 from fog_learning.job.compression import CodecChoice
 from fog_learning.serving.export.trial_run import TrialSession
 from fog_learning.serving.inference.segments import packed, unpacked

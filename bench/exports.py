@@ -25,7 +25,7 @@ from fog_common.errors import FogError
 from fog_common.files.store import load_file
 from fog_common.wire.api.requests import ReadModel
 from fog_common.wire.serving.deployment import Precision
-from fog_learning.data import load_dataset
+from fog_learning.data.loading import load_dataset
 from fog_learning.job.sections import job_spec
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.onnx_sessions import runtime_session

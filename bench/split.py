@@ -19,7 +19,7 @@ from unittest.mock import patch
 from bench import unsplit
 from bench.roundtime import TURNS, running
 from bench.unsplit import StepTime
-from fog_learning.data import load_dataset
+from fog_learning.data.loading import load_dataset
 
 NODES: Final = 4
 BATCH: Final = 100

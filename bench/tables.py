@@ -24,7 +24,11 @@ ROOT: Final = Path(__file__).resolve().parents[1]
 FEATURES: Final = 12
 READ: Final = """
 import hashlib, json, resource, sys, time
-import numpy, fog_learning.data as data
+import numpy
+try:
+    import fog_learning.data.loading as data
+except ImportError:  # an earlier commit
+    import fog_learning.data as data
 from fog_learning.data.base import DataError
 wall, cpu = time.perf_counter(), time.process_time()
 try:

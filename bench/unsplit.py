@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from fog_agent.worker.threads import keep_freed_memory
-from fog_learning.data import load_dataset
+from fog_learning.data.loading import load_dataset
 from fog_learning.models import resolve_model
 from fog_learning.models.build import build
 from fog_learning.research.segments import layers_of

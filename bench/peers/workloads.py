@@ -9,7 +9,8 @@ from typing import Final
 import numpy as np
 
 from bench.peers.apps.workload import Workload
-from fog_learning.data import Dataset, load_dataset, partition
+from fog_learning.data import Dataset, partition
+from fog_learning.data.loading import load_dataset
 from fog_learning.job.sections import Partition
 from fog_learning.models.initial_weights import first_weights
 from fog_learning.models.zoo import MlpParameters, mlp

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from fog_learning import load
-from fog_learning.data import load_dataset
+from fog_learning.data.loading import load_dataset
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from support.commands import Commands
 from support.paths import ROOT

@@ -25,7 +25,8 @@ from fog_common.wire.api.retraining import UNDER_WAY, Cycle, LoopList
 from fog_common.wire.api.serving import ServerShown
 from fog_common.wire.api.states import ENDED
 from fog_learning.core.arrays import Array
-from fog_learning.data import Dataset, NoData, load_dataset
+from fog_learning.data import Dataset, NoData
+from fog_learning.data.loading import load_dataset
 from foglearn.client import Client
 from foglearn.files import fetch_into
 from foglearn.fleet.local_fleet import LocalFleet

@@ -8,7 +8,8 @@ from typing import Final
 
 from fog_learning.core.backend import Backend
 from fog_learning.core.registry import method_of
-from fog_learning.data import Columns, Dataset, load_dataset
+from fog_learning.data import Columns, Dataset
+from fog_learning.data.loading import load_dataset
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import Costs, model_costs

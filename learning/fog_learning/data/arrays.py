@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from math import isfinite, prod
+from math import isfinite
 from typing import TYPE_CHECKING, Any, Final
 
 from fog_learning.data.base import DataError
@@ -127,7 +127,3 @@ def divided(x: Array, rows: Array, held: Array) -> tuple[Array, Array]:
     for first in range(0, len(rows), BLOCK):
         x[first : first + BLOCK][: len(rows) - first] = x[rows[first : first + BLOCK]]
     return x[: len(rows)], test
-
-
-def size_bytes(shape: Sequence[int], dtype: np.dtype[Any]) -> int:
-    return prod(int(length) for length in shape) * dtype.itemsize

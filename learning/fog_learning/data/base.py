@@ -84,8 +84,6 @@ class Dataset:
     """Constant scale of a known set in its usual form; None: measured."""
     class_names: tuple[str, ...] = ()
     """In the order of the labels; () = labels are plain numbers, which mean the same on every node."""
-    train_groups: Array | None = None
-    """The person (subject, writer) behind each training row, if the files contain it."""
     ids: Array | None = None
     """Of the training rows, int64, each once: nodes know the same example by its id. None: see `no_ids`."""
     test_ids: Array | None = None
@@ -153,8 +151,8 @@ class Dataset:
 
     def training_part(self, chosen: Array) -> Dataset:
         """The set with these of its training rows. DataError if there is none."""
-        groups, ids, spans = (None if each is None else each[chosen] for each in (self.train_groups, self.ids, self.train_spans))
-        return replace(self, train_x=self.train_x[chosen], train_y=self.train_y[chosen], train_groups=groups, ids=ids, train_spans=spans)
+        ids, spans = (None if each is None else each[chosen] for each in (self.ids, self.train_spans))
+        return replace(self, train_x=self.train_x[chosen], train_y=self.train_y[chosen], ids=ids, train_spans=spans)
 
     def limited(self, train_limit: int | None, test_limit: int | None, seed: int) -> Dataset:
         """The set with the first examples after a seeded shuffle, up to each limit; None: all, in their order."""

@@ -13,12 +13,15 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+import numpy as np
 
 from fog_common.disclosure import SEE_CHECK, problem_of
 from fog_common.wire.data.contents import Contents
-from fog_learning.data import Columns, load_dataset, unpacked
+from fog_learning.data import Columns
 from fog_learning.data.base import DataError, Unclear
 from fog_learning.data.images.folders import load_folders
+from fog_learning.data.images.rows import DEFAULT_SIZE, PHOTO_PIXELS
+from fog_learning.data.loading import load_dataset, unpacked
 from fog_learning.data.tables.column_roles import listed
 from fog_learning.data.tables.files import table_files
 from fog_learning.data.tables.reader import open_table
@@ -30,8 +33,6 @@ SHOWN: Final = 10
 def contents(name: str, path: str, headers: bool = False) -> Contents:
     """Of the files at `path`, read as a job reads them that says nothing of columns. headers: leave images and large arrays unread,
     and quote no value in an error."""
-    import numpy as np
-
     try:
         dataset = load_dataset(name, {name: path}, {}, Columns(reading="headers") if headers else surveyed(name, path, Columns(reading="lazy")))
     except DataError as error:
@@ -55,8 +56,6 @@ def contents(name: str, path: str, headers: bool = False) -> Contents:
 
 def surveyed(name: str, path: str, columns: Columns) -> Columns:
     """The columns with a size for large photos, where no job gives one."""
-    from fog_learning.data.images.rows import DEFAULT_SIZE, PHOTO_PIXELS
-
     try:
         found = load_folders(name, unpacked(Path(path).expanduser()), Columns(reading="headers"))
     except (DataError, OSError):  # the data set may be of another kind

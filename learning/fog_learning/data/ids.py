@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+import numpy as np
 from blake3 import blake3
 
 from fog_common.disclosure import Problem
 from fog_learning.data.base import DataError
 
-if TYPE_CHECKING:
-    import numpy as np
-
-    Array = np.ndarray[Any, Any]
+Array = np.ndarray[Any, Any]
 
 ID: Final = "id"
 """Column or array that holds the ids unless the job names another."""
@@ -34,8 +32,6 @@ def found_ids(where: object, values: Sequence[str] | Array, named: bool) -> tupl
 def ids_of(where: object, values: Sequence[str] | Array) -> Array:
     """int64 (rows,): whole numbers that fit are ids as they are, any other text becomes 63 bits of its BLAKE3 hash. DataError for a missing id,
     and for one that stands twice. values: a text or a value of an array for each row."""
-    import numpy as np
-
     texts = id_texts(where, values)
     if "" in texts:
         raise DataError(
@@ -58,8 +54,6 @@ def ids_of(where: object, values: Sequence[str] | Array) -> Array:
 
 def id_texts(where: object, values: Sequence[str] | Array) -> list[str]:
     """Ids as texts. DataError for an array of anything else than a whole number or a text per row."""
-    import numpy as np
-
     if isinstance(values, np.ndarray):
         values = values[:, 0] if values.shape[1:] == (1,) else values
         if values.ndim != 1 or values.dtype.kind not in "iufUS":
@@ -79,8 +73,6 @@ def _number(text: str) -> int:
 
 def mixed(ids: Array) -> Array:
     """uint64 (rows,): each id as a number that looks drawn at random, by the id alone (the mixer of SplitMix64, Steele et al. 2014)."""
-    import numpy as np
-
     value: Array = ids.astype(np.uint64)
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
         value = (value ^ (value >> np.uint64(shift))) * np.uint64(factor)

@@ -10,9 +10,10 @@ from pathlib import Path
 import numpy as np
 
 from fog_common.wire.data.inputs import Inputs
-from fog_learning.data import Columns, DataError, load_dataset
+from fog_learning.data import Columns, DataError
 from fog_learning.data.base import stratified_split
 from fog_learning.data.labels import word
+from fog_learning.data.loading import load_dataset
 from fog_learning.data.moments import moments
 from fog_learning.data.scaling import scale_of
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 from msgspec import UNSET
 from msgspec.structs import replace
 
@@ -14,10 +15,7 @@ from fog_learning.data.lazy import blocks
 from fog_learning.data.tables.columns import LEAST_ROWS, UNSCALED
 from fog_learning.job.sections import Data
 
-if TYPE_CHECKING:
-    import numpy as np
-
-    Array = np.ndarray[Any, Any]
+Array = np.ndarray[Any, Any]
 
 
 def examples_of(dataset: Dataset, data: Data) -> ExampleSet:
@@ -43,8 +41,6 @@ def examples_of(dataset: Dataset, data: Data) -> ExampleSet:
 
 def _raw_examples(dataset: Dataset, data: Data, measured: bool) -> ExampleSet:
     """As `examples_of`, of a data set with `columns`. Words and times are not measured."""
-    import numpy as np
-
     columns, means, squares = [], [], []
     for at, column in enumerate(dataset.columns):
         values = dataset.train_x[:, at].astype(np.float64)
@@ -67,8 +63,6 @@ def _raw_examples(dataset: Dataset, data: Data, measured: bool) -> ExampleSet:
 
 def moments(x: Array | None, y: Array) -> Moments:
     """Of x (rows, channels or features, …), or of the targets alone (x None); of y (rows, …) only if it holds the targets of a regression."""
-    import numpy as np
-
     mean, m2 = _moments(x) if x is not None else ((), ())
     regression = y.dtype.kind == "f"
     target_mean, target_m2 = _moments(y.reshape(len(y), -1)) if regression else ((), ())
@@ -78,8 +72,6 @@ def moments(x: Array | None, y: Array) -> Moments:
 
 def _moments(x: Array) -> tuple[tuple[float, ...], tuple[float, ...]]:
     """(means, sums of squared deviations) per channel. Values are taken relative to the first ones, so that a constant channel has exactly 0."""
-    import numpy as np
-
     channels = x.shape[1]
     origin = np.asarray(x[:1]).reshape(channels, -1)[:, :1].astype(np.float64)
     mean, m2, count = np.zeros(channels), np.zeros(channels), 0

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
 from blake3 import blake3
 
 from fog_common.disclosure import public
@@ -26,8 +27,6 @@ def in_hash_order(seed: int, read: Callable[..., Dataset], *arguments: Any) -> D
     A row's hash depends on no other row and not on its place in the files, which are often sorted by class. Replacing a row therefore replaces
     at most one of the held-out rows and one of the others. Copies of a row are numbered, or they would all end up on one side.
     """
-    import numpy as np
-
     dataset = read(*arguments)
     rows = (row for block in blocks(dataset.train_x) for row in block.astype(np.float32))
     copies: Counter[bytes] = Counter()
@@ -42,8 +41,6 @@ def in_hash_order(seed: int, read: Callable[..., Dataset], *arguments: Any) -> D
 
 def with_given_classes(dataset: Dataset, classes: Sequence[str | int]) -> Dataset:
     """Number the labels as if all of `privacy.dp.classes` occurred here."""
-    import numpy as np
-
     if not classes:
         if dataset.named:
             raise DataError(

@@ -9,7 +9,9 @@ from dataclasses import dataclass
 from functools import reduce
 from operator import and_
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+import numpy as np
 
 from fog_common.wire.data.inputs import InputColumn
 from fog_learning.data.arrays import check_values, divided
@@ -19,10 +21,7 @@ from fog_learning.data.labels import Labels, numbered
 from fog_learning.data.lazy import LazyRows
 from fog_learning.data.random_streams import stream
 
-if TYPE_CHECKING:
-    import numpy as np
-
-    Array = np.ndarray[Any, Any]
+Array = np.ndarray[Any, Any]
 
 HOLDOUT: Final = 0.2
 UCI_HAR_TEST: Final = (2, 4, 9, 10, 12, 13, 18, 20, 24)
@@ -126,11 +125,11 @@ def assembled(
     else:
         labels, names = [y for y in given if not isinstance(y, Labels)], ()
         outputs = labels[0].shape[1] if labels[0].ndim == 2 else 1
-    train_x, train_y, groups, ids, test_ids = train.x, labels[0], train.groups, train.ids, None if test is None else test.ids
+    train_x, train_y, ids, test_ids = train.x, labels[0], train.ids, None if test is None else test.ids
     if test is None:
-        rows, held = _split(name, train_y, groups, ids) if holds_out else stratified_split(no_labels(len(train_y)), 0.0, "split")
+        rows, held = _split(name, train_y, train.groups, ids) if holds_out else stratified_split(no_labels(len(train_y)), 0.0, "split")
         train_x, test_x = divided(train_x, rows, held)
-        train_y, test_y, groups = train_y[rows], train_y[held], None if groups is None else groups[rows]
+        train_y, test_y = train_y[rows], train_y[held]
         ids, test_ids = (None, None) if ids is None else (ids[rows], ids[held])
     else:
         test_x, test_y = test.x, labels[1]
@@ -142,7 +141,6 @@ def assembled(
         test_y,
         outputs,
         class_names=names,
-        train_groups=groups,
         ids=ids,
         test_ids=test_ids,
         no_ids=train.no_ids,
@@ -155,15 +153,11 @@ def assembled(
 
 def no_labels(rows: int) -> Array:
     """The labels of rows that have none: all are of class 0."""
-    import numpy as np
-
     return np.zeros(rows, np.int64)
 
 
 def _split(name: str, y: Array, groups: Array | None, ids: Array | None) -> tuple[Array, Array]:
     """Sorted (training rows, test rows)."""
-    import numpy as np
-
     if groups is not None and len(members := np.unique(groups)) > 1:
         held = np.array(UCI_HAR_TEST)
         if "har" not in name or members.tolist() != list(range(1, 31)):

@@ -26,6 +26,11 @@ class Mechanism(NamedTuple):
     """Of its SecretStream, in hex."""
 
 
+def trial_mechanism(rate: float, steps: int) -> Mechanism:
+    """Return a mechanism that no ledger records and whose key is no secret, so all that it computes must be thrown away."""
+    return Mechanism(sigma=1.0, rate=rate, steps=steps, clip=1.0, key="00" * 32)
+
+
 def key_stream(key: bytes, aes: bool = False) -> CipherContext:
     """Return a cipher that turns zeros into the stream of this key of 32 bytes: ChaCha20, or AES-CTR. A key serves one purpose only."""
     if aes:

@@ -282,21 +282,10 @@ def train_round(
     if criterion is None and not backend.job.train.plain_loss:
         criterion = criterion_of(backend, (source or backend.rows).train(slot).y)
     with torch.inference_mode(criterion is None and not sampled and _dense(backend, module) is not None):
-        batches, rates = (
-            repeat((torch.empty(0), torch.empty(0)), len(steps)) if sampled else seeded(backend, slot, steps, source),
-            rates_of(backend, steps, lr, rounds),
-        )
-        loss = descend(
-            backend,
-            module,
-            batches,
-            rates,
-            None,
-            prox_mu,
-            correction,
-            slope=slope or slope_of(backend, module, criterion=criterion),
-            on_first=on_first,
-        )
+        batches = repeat((torch.empty(0), torch.empty(0)), len(steps)) if sampled else seeded(backend, slot, steps, source)
+        rates = rates_of(backend, steps, lr, rounds)
+        slope = slope or slope_of(backend, module, criterion=criterion)
+        loss = descend(backend, module, batches, rates, prox_mu=prox_mu, correction=correction, slope=slope, on_first=on_first)
     return backend.models.weights_of(module, packed), loss
 
 

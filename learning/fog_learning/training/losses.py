@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from fog_common.runtime.machine import Numbers
-from fog_learning.core.anomaly_scores import MEAN_SCORE, THRESHOLD, scores_part
+from fog_learning.core.anomaly_scores import scores_part
 from fog_learning.core.evaluation_sums import regression_part
 from fog_learning.models.anomalies import anomaly_scores
 from fog_learning.models.build import BranchedNetwork
@@ -27,8 +27,6 @@ class Loss:
     """Mean over the B rows."""
     total: Measure
     """Sum over the B rows."""
-    metrics: tuple[str, ...]
-    """Names of the metrics that `evaluation_sums` derives from the scores."""
     score: Callable[[Tensor, Tensor], Numbers]
     """Means over the B > 0 rows, whose outputs and targets have their own unit: a part in the sense of `evaluation_sums`."""
     reconstructs: bool = False
@@ -72,8 +70,8 @@ def deviations(outputs: Tensor, targets: Tensor) -> Numbers:
 
 
 LOSSES: Final = {
-    "cross_entropy": Loss(cross_entropy, partial(cross_entropy, reduction="sum"), ("accuracy",), hits),
-    "mse": Loss(squared_error, squared_total, ("rmse", "r2"), deviations),
-    "reconstruction": Loss(squared_error, squared_total, (MEAN_SCORE, THRESHOLD), lambda scores, _: scores_part(scores.tolist()), reconstructs=True),
+    "cross_entropy": Loss(cross_entropy, partial(cross_entropy, reduction="sum"), hits),
+    "mse": Loss(squared_error, squared_total, deviations),
+    "reconstruction": Loss(squared_error, squared_total, lambda scores, _: scores_part(scores.tolist()), reconstructs=True),
 }
 """By the job's key `loss`."""

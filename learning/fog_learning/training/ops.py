@@ -108,7 +108,7 @@ def try_train(backend: TensorBackend, slot: int) -> None:
     inputs: dict[str, Any] = {"weights": backend.models.weights_of(backend.models.module())}
     numbers = {"slot": slot, "first_step": 0, "steps": 1, CONSUME: 1}
     if backend.job.privacy.per_row:
-        from fog_learning.privacy.preflight import trial_mechanism
+        from fog_learning.privacy.noise import trial_mechanism
 
         inputs["mechanism"], numbers["lr"] = trial_mechanism(min(1.0, TRIAL_ROWS / len(backend.rows.train(slot))), steps=1), 0
     backend.encode(train(backend, "", inputs, numbers)[0]["weights"])

@@ -1,4 +1,4 @@
-"""The built-in loop under `privacy.dp` per row: its batches and gradients come from `dp_sgd`."""
+"""The built-in loop under `privacy.dp` per row: its batches and gradients come from `dp.sgd`."""
 
 from __future__ import annotations
 
@@ -18,12 +18,8 @@ from fog_learning.training.throttling import rest_if_asked
 
 def private_slope(backend: TensorBackend, slot: int, mechanism: Mechanism) -> Slope:
     """Return a slope that draws its own batches, and has no loss to report."""
-    job, module, rows, dice = (
-        backend.job,
-        backend.models.training(),
-        backend.rows.train(slot),
-        np.random.default_rng(list(sha256(mechanism.key.encode()).digest())),
-    )
+    job, module, rows = backend.job, backend.models.training(), backend.rows.train(slot)
+    rng = np.random.default_rng(list(sha256(mechanism.key.encode()).digest()))
     weight = torch.tensor(job.train.class_weights).to(backend.device, backend.dtype) if isinstance(job.train.class_weights, tuple) else None
     seeds: Array | None = None
 
@@ -39,7 +35,7 @@ def private_slope(backend: TensorBackend, slot: int, mechanism: Mechanism) -> Sl
         nonlocal seeds
         rest_if_asked()
         if job.data.image and job.data.image.augment:
-            seeds = dice.integers(2**31, size=len(rows))
+            seeds = rng.integers(2**31, size=len(rows))
         return torch.zeros(()), [*next(steps)]
 
     return slope

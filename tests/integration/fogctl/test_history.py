@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.requests import ReadJob
-from fog_learning.data import load_dataset
+from fog_learning.data.loading import load_dataset
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation

@@ -229,7 +229,7 @@ def test_a_reader_that_declares_nothing_tells_nothing(tmp_path: Path, monkeypatc
     def new_reader(*_: object) -> None:
         raise DataError("row 17 holds kestrel")
 
-    monkeypatch.setattr("fog_learning.data._READERS", (new_reader,))
+    monkeypatch.setattr("fog_learning.data.loading._READERS", (new_reader,))
     sent, kept = report_of(JOB, preflight(tmp_path, {}, JOB))
     assert f"data set ward: its files cannot be used as they are; {SEE_CHECK}".encode() in sent
     assert b"kestrel" not in sent

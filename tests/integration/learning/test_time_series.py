@@ -12,7 +12,8 @@ import numpy as np
 import pytest
 
 from fog_common.wire.data.windows import Windowing
-from fog_learning.data import Columns, load_dataset
+from fog_learning.data import Columns
+from fog_learning.data.loading import load_dataset
 from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.export.trial_run import TrialSession
 from fog_learning.training.backends.torch import TorchBackend

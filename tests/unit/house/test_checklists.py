@@ -16,9 +16,11 @@ from fog_common.telemetry.metrics import METRICS
 from fog_common.wire import topics
 from fog_common.wire.api.requests import QUESTIONS, Question
 from fog_common.wire.control import messages
+from fog_common.wire.data.inputs import Scale
 from fog_learning import data
 from fog_learning.core.op import function_of
 from fog_learning.core.registry import METHODS
+from fog_learning.data import loading
 from fog_learning.data.array_files import idx, npz
 from fog_learning.data.images import folders as images
 from fog_learning.data.tables import dataset
@@ -85,19 +87,19 @@ def test_a_metric_is_a_row_that_a_dashboard_reads():
 
 def test_a_data_format_is_a_reader_and_its_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     shipped = {value for module in (idx, images, npz, dataset) for name, value in vars(module).items() if name.startswith("load_")}
-    assert shipped == set(data._READERS)
+    assert shipped == set(loading._READERS)
 
     def load_text(name: str, path: Path, columns: data.Columns) -> data.Dataset | None:
         if not (rows := path / "rows.mine").is_file():
             return None
         x, y = np.array([[float(row)] for row in rows.read_text().split()], dtype=np.float32), np.array([0, 1])
-        return data.Dataset(name, x, y, x, y, 2, data.Scale((0.0,), (1.0,)))
+        return data.Dataset(name, x, y, x, y, 2, Scale((0.0,), (1.0,)))
 
     (tmp_path / "rows.mine").write_text("1.5 2.5")
     with pytest.raises(data.DataError, match="holds no"):
-        data.load_dataset("mine", {"mine": str(tmp_path)}, {})
-    monkeypatch.setattr(data, "_READERS", (*data._READERS, load_text))
-    assert data.load_dataset("mine", {"mine": str(tmp_path)}, {}).train_x.tolist() == [[1.5], [2.5]]
+        loading.load_dataset("mine", {"mine": str(tmp_path)}, {})
+    monkeypatch.setattr(loading, "_READERS", (*loading._READERS, load_text))
+    assert loading.load_dataset("mine", {"mine": str(tmp_path)}, {}).train_x.tolist() == [[1.5], [2.5]]
 
 
 def test_a_sensor_is_a_file_and_a_row():

@@ -147,7 +147,7 @@ def bytes_per_step(setup: Setup, column: Column, run: Finished, rows: int) -> By
 
 
 def training_rows(data: str, settings: ExperimentSettings) -> int:
-    from fog_learning.data import load_dataset
+    from fog_learning.data.loading import load_dataset
 
     return len(load_dataset(data, {}, settings.env).train_y)
 

@@ -15,7 +15,7 @@ from fog_common.wire.api.models import files_of
 from fog_common.wire.api.requests import ReadModel
 from fog_common.wire.serving.deployment import EarlyExit, TensorSpec
 from fog_learning.core.arrays import Array
-from fog_learning.data import load_dataset
+from fog_learning.data.loading import load_dataset
 from fog_learning.serving.exits.choice import chosen_exits
 from fog_learning.serving.exits.table import endings
 from fog_learning.serving.export.files import BATCH_ROWS, ExportFiles

@@ -2,25 +2,24 @@
 
 from __future__ import annotations
 
-import gzip
 import re
 import struct
 import zlib
 from math import prod
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
+from typing import Any, Final
+
+import numpy as np
 
 from fog_common.disclosure import Problem
 from fog_learning.data.arrays import check_room, turned
 from fog_learning.data.base import Columns, DataError, Dataset
 from fog_learning.data.errors import UNREADABLE
 from fog_learning.data.labels import of_array
+from fog_learning.data.tables.reader.text import open_unpacked
 from fog_learning.data.train_test import LabelledRows, assembled, refuse_columns, visible
 
-if TYPE_CHECKING:
-    import numpy as np
-
-    Array = np.ndarray[Any, Any]
+Array = np.ndarray[Any, Any]
 
 NAME: Final = re.compile(r"(?P<set>.*?)-?(?P<part>train|t10k|test)-(?P<kind>images|labels)[-.]idx[13]-ubyte(\.gz)?", re.IGNORECASE)
 """Names of the published files: train-images-idx3-ubyte.gz, t10k-labels.idx1-ubyte, emnist-letters-test-images-idx3-ubyte …"""
@@ -29,11 +28,9 @@ PIECE: Final = 1 << 20
 
 def read_idx(path: Path, axes: int) -> Array:
     """The uint8 array of an idx file with this number of axes. DataError for any other or a truncated file."""
-    import numpy as np
-
     head = 4 + 4 * axes
     try:
-        with _opened(path) as file:
+        with open_unpacked(path) as file:
             start = file.read(head)
             if len(start) < head or start[:4] != bytes((0, 0, 8, axes)):
                 raise DataError(
@@ -58,13 +55,6 @@ def read_idx(path: Path, axes: int) -> Array:
             "an idx file has another size than it declares; download it again",
         )
     return content.reshape(shape)
-
-
-def _opened(path: Path) -> BinaryIO:
-    """The unpacked content. The first bytes decide, since browsers unpack some files and leave their names."""
-    with path.open("rb") as file:
-        packed = file.read(2) == b"\x1f\x8b"
-    return cast(BinaryIO, gzip.open(path)) if packed else path.open("rb")
 
 
 def load_idx(name: str, place: Path, columns: Columns) -> Dataset | None:

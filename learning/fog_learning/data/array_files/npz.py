@@ -5,20 +5,20 @@ from __future__ import annotations
 import zipfile
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from math import prod
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from fog_learning.data.arrays import check_numbers, check_room, for_torch, size_bytes, turned
+import numpy as np
+
+from fog_learning.data.arrays import check_numbers, check_room, for_torch, turned
 from fog_learning.data.base import Columns, DataError, Dataset
 from fog_learning.data.ids import ID, id_texts, ids_of
 from fog_learning.data.labels import of_array
 from fog_learning.data.lazy import LARGE_BYTES, LazyRows, lazy_rows
 from fog_learning.data.train_test import LabelledRows, assembled, chosen, refuse_columns
 
-if TYPE_CHECKING:
-    import numpy as np
-
-    Array = np.ndarray[Any, Any]
+Array = np.ndarray[Any, Any]
 
 GROUP_KEYS: Final = ("subject", "group", "writer")
 
@@ -133,8 +133,6 @@ def _opened(file: Path, read: Callable[[zipfile.ZipFile], Any]) -> Any:
 
 def _array(file: Path, name: str, number: bool = False, reading: str = "whole") -> Array:
     """An array, whose header is judged before anything is unpacked. number: it must hold numbers. reading: as in Columns."""
-    import numpy as np
-
     where = f"{file}, array {name}"
 
     def read(archive: zipfile.ZipFile) -> Array:
@@ -145,7 +143,7 @@ def _array(file: Path, name: str, number: bool = False, reading: str = "whole") 
             (shape, by_column, dtype), start = header(content), content.tell()
         if number or dtype.hasobject:
             check_numbers(where, dtype)
-        size = size_bytes(shape, dtype)
+        size = prod(shape) * dtype.itemsize
         lazy = reading != "whole" and size > LARGE_BYTES and (not by_column or reading == "headers")
         check_room(where, size // shape[0] if lazy else size)
         if not 0 <= size <= member.file_size or min(shape, default=0) < 0:

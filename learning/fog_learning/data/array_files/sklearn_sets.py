@@ -7,7 +7,9 @@ import importlib.util
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.wire.data.inputs import Scale
@@ -16,10 +18,7 @@ from fog_learning.data.known import DATASETS
 from fog_learning.data.labels import of_array
 from fog_learning.data.train_test import LabelledRows, assembled, refuse_columns
 
-if TYPE_CHECKING:
-    import numpy as np
-
-    Array = np.ndarray[Any, Any]
+Array = np.ndarray[Any, Any]
 
 ORIGIN: Final = Path("scikit-learn")
 PATIENT: Final = ("age", "sex", "bmi", "bp", "s1", "s2", "s3", "s4", "s5", "s6")
@@ -28,8 +27,6 @@ PATIENT: Final = ("age", "sex", "bmi", "bp", "s1", "s2", "s3", "s4", "s5", "s6")
 
 def load_digits(columns: Columns = Columns()) -> Dataset:
     """1 797 scanned digits, (1, 8, 8) with values 0..16; the held-out fifth is always the same. DataError without scikit-learn."""
-    import numpy as np
-
     refuse_columns(ORIGIN, columns)
     table = _table("digits", ("digits.csv.gz",), b",")
     x, y = table[:, :-1].astype(np.uint8).reshape(-1, 1, 8, 8), table[:, -1].astype(np.int64)
@@ -38,11 +35,9 @@ def load_digits(columns: Columns = Columns()) -> Dataset:
     return replace(whole.numbered(), scale=scale and Scale(*scale))
 
 
-def load_diabetes(columns: Columns = Columns()) -> Dataset:
+def load_diabetes(columns: Columns) -> Dataset:
     """442 patients with ten values each, and a measure of how far their illness went a year later, 25 to 346 (Efron et al. 2004). DataError
     without scikit-learn."""
-    import numpy as np
-
     refuse_columns(ORIGIN, columns)
     table = _table("diabetes", ("diabetes_data_raw.csv.gz", "diabetes_target.csv.gz"), None, scaled=False)
     x, y = table[:, :-1].astype(np.float32), of_array(ORIGIN, table[:, -1], columns.numbers or not columns.labelled)
@@ -51,8 +46,6 @@ def load_diabetes(columns: Columns = Columns()) -> Dataset:
 
 def _table(name: str, files: tuple[str, ...], separator: bytes | None, **options: Any) -> Array:
     """(rows, values and target) float64. options: of scikit-learn's own loader, which reads the files if they lie elsewhere in its package."""
-    import numpy as np
-
     package = importlib.util.find_spec("sklearn")
     if package is None or not package.submodule_search_locations:
         raise DataError(public(f"data set {name} needs scikit-learn on this node; pip install 'foglearn[torch]'"))
@@ -68,6 +61,4 @@ def _table(name: str, files: tuple[str, ...], separator: bytes | None, **options
 @cache
 def _parsed(place: Path, separator: bytes | None) -> Array:
     """The numbers of a file, read once: a simulator opens the data set for each job. Callers copy them."""
-    import numpy as np
-
     return np.array([line.split(separator) for line in gzip.decompress(place.read_bytes()).splitlines()], dtype=np.float64)

@@ -9,8 +9,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+import numpy as np
+
 from fog_learning.data.base import Columns, DataError, Dataset
 from fog_learning.data.ids import found_ids
+from fog_learning.data.images.rows import ImageRows, counted
 from fog_learning.data.labels import Labels, values_of, word
 from fog_learning.data.train_test import LabelledRows, assembled, refuse_columns, visible
 
@@ -34,8 +37,6 @@ def load_folders(name: str, place: Path, columns: Columns) -> Dataset | None:
     if not (every := [file for part in files for file in part]):
         return None
     refuse_columns(place, columns)
-    from fog_learning.data.images.rows import ImageRows
-
     reader, parts = ImageRows(place, every, columns), []
     rows = {file: row for row, file in enumerate(every) if row not in reader.broken}
     for root, each, found in zip(roots, classes, files, strict=True):
@@ -52,8 +53,6 @@ def load_folders(name: str, place: Path, columns: Columns) -> Dataset | None:
 def asked_images(place: Path, columns: Columns, colour: bool) -> tuple[LabelledRows, tuple[str, ...], tuple[str, ...]]:
     """(images about which a finished model is asked, their files, notes): one file, those of a folder, or of folders whose names are the labels.
     colour: the model takes 3 channels, which grey images are then given."""
-    from fog_learning.data.images.rows import ImageRows
-
     classes = _classes(place) if place.is_dir() and not images_in(place) else {}
     files = [file for images in classes.values() for file in images] or (images_in(place) if place.is_dir() else [place])
     if not files:
@@ -120,8 +119,6 @@ def _classes(root: Path) -> dict[str, list[Path]]:
 
 def _left_out(place: Path, images: list[Path], apart: str = "in no class of the training or test part") -> list[str]:
     """Sentences about the files below the place that are not among the images. apart: why an image is not."""
-    from fog_learning.data.images.rows import counted
-
     taken = set(images)
     others = [file for file in _below(place) if file not in taken and file.name.lower() not in OF_VIEWERS]
     reasons = {
@@ -132,8 +129,6 @@ def _left_out(place: Path, images: list[Path], apart: str = "in no class of the 
 
 
 def _labels(root: Path, classes: dict[str, list[Path]], readable: Container[Path]) -> Labels:
-    import numpy as np
-
     for folder in classes:
         if not folder.isprintable():  # bytes that are not UTF-8 are such characters, too
             raise DataError(

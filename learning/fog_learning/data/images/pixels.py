@@ -10,15 +10,16 @@ from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, get_args
 
+import numpy as np
+
 from fog_common.disclosure import public
 from fog_common.wire.data.media import DeclaredImage, ImageInput, Resample
 from fog_learning.data.errors import DataError
 
 if TYPE_CHECKING:
-    import numpy as np
     from PIL.Image import Image
 
-    Array = np.ndarray[Any, Any]
+Array = np.ndarray[Any, Any]
 
 MOST_PIXELS: Final = 64_000_000
 """Of an image as it is decoded, which for a large JPEG is a fraction of its size."""
@@ -135,7 +136,6 @@ def upright(image: Image) -> tuple[Image, bool]:
 
 def fitted(image: Image, wanted: ImageInput, deep: bool = False) -> Array:
     """Resize an upright image, and return it as uint8 of `wanted.shape`. deep: keep the values of a grey image, as float32. BadImage."""
-    import numpy as np
     from PIL import Image
 
     if deep:

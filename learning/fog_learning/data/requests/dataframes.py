@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import date, datetime, time, timezone
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import numpy as np
 
 from fog_common.wire.data.inputs import InputColumn
 from fog_common.wire.serving.deployment import ServedColumn
@@ -14,10 +16,7 @@ from fog_learning.data.tables.reader.spelling import BOOLEANS, is_missing
 from fog_learning.data.tables.reader.table import Column
 from fog_learning.data.tables.reader.times import seconds
 
-if TYPE_CHECKING:
-    import numpy as np
-
-    Array = np.ndarray[Any, Any]
+Array = np.ndarray[Any, Any]
 
 
 def encoded_columns(inputs: Sequence[InputColumn], given: Any) -> Array:
@@ -31,8 +30,6 @@ def encoded_columns(inputs: Sequence[InputColumn], given: Any) -> Array:
 
 
 def _column(wanted: InputColumn, given: Any) -> Column:
-    import numpy as np
-
     values = np.atleast_1d(np.asarray(given, dtype=None if hasattr(given, "dtype") else object))
     if values.ndim != 1:
         raise ValueError(f"column {wanted.name} has shape {values.shape}; give one value for each row")
@@ -82,8 +79,6 @@ def _number(wanted: InputColumn, row: int, value: Any) -> float:
 
 def _seconds(value: Any) -> float:
     """A time without a zone counts as UTC, as it does in a table."""
-    import numpy as np
-
     if isinstance(value, np.datetime64):
         value = value.astype("datetime64[us]").item()
     if isinstance(value, str):

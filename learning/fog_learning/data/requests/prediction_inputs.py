@@ -9,7 +9,9 @@ from dataclasses import replace
 from itertools import chain, repeat
 from math import prod
 from pathlib import Path, PurePath
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import numpy as np
 
 from fog_common.wire.data.inputs import InputColumn
 from fog_learning.data.array_files.npz import asked_arrays, channels_first
@@ -25,16 +27,11 @@ from fog_learning.data.tables.files import table_suffix
 from fog_learning.data.tables.prediction import Asked, asked_table
 from fog_learning.data.tables.reader import SUFFIXES
 
-if TYPE_CHECKING:
-    import numpy as np
-
-    Array = np.ndarray[Any, Any]
+Array = np.ndarray[Any, Any]
 
 
 def npy_rows(file: Path) -> Array:
     """The array of an npy file. DataError, OSError."""
-    import numpy as np
-
     try:
         return np.array(np.lib.format.open_memmap(file, mode="r"))  # a header cannot claim more than the file holds
     except (ValueError, EOFError) as error:
@@ -88,8 +85,6 @@ def shaped(file: Path, values: Any, shape: tuple[int, ...]) -> Array:
 
     shape: of a row, -1 for an axis of any length.
     """
-    import numpy as np
-
     try:
         x = np.asarray(values)
     except ValueError as error:
@@ -179,8 +174,6 @@ def matched(files: Mapping[str, Asked]) -> tuple[Asked, list[Array]]:
 
     Examples are matched by their ids, or row by row if a file has none. DataError for files that contradict each other.
     """
-    import numpy as np
-
     known = [each.ids for each in files.values() if each.ids is not None]
     if len(known) < len(files):
         _check_rows(files)

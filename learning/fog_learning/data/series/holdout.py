@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import numpy as np
 
 from fog_learning.data.base import DataError, Dataset
 
-if TYPE_CHECKING:
-    import numpy as np
-
-    Array = np.ndarray[Any, Any]
+Array = np.ndarray[Any, Any]
 
 
 def split_by_time(spans: Array, y: Array, fraction: float) -> tuple[Array, Array]:
@@ -27,8 +26,6 @@ def split_by_time(spans: Array, y: Array, fraction: float) -> tuple[Array, Array
     Returns:
         Sorted (training windows, held-out windows). At least one trains, and one is held out unless all overlap.
     """
-    import numpy as np
-
     groups, first, end = spans.T
     classes = y if y.dtype.kind == "i" else np.zeros(len(y), np.int64)
     order = np.lexsort((first, groups, classes))
@@ -54,8 +51,6 @@ def slot_by_time(dataset: Dataset, own: Array, fraction: float) -> tuple[Array, 
     Raises:
         DataError: None of the slot's windows trains.
     """
-    import numpy as np
-
     assert dataset.train_spans is not None
     train, held = (np.intersect1d(own, part, assume_unique=True) for part in split_by_time(dataset.train_spans, dataset.train_y, fraction))
     if not len(train):
@@ -69,7 +64,5 @@ def slot_by_time(dataset: Dataset, own: Array, fraction: float) -> tuple[Array, 
 
 def _apart(first: Array, end: Array, held: Array) -> Array:
     """Find the windows that share no row with a held-out one."""
-    import numpy as np
-
     begun, ended = np.searchsorted(np.sort(first[held]), end), np.searchsorted(np.sort(end[held]), first, "right")
     return np.flatnonzero(begun == ended)

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+import numpy as np
 
 from fog_common.disclosure import Problem
 from fog_common.wire.data.windows import SAME_RATE, Windowing, same_rate
 from fog_learning.data.base import DataError
 from fog_learning.data.labels import natural
+from fog_learning.data.tables.reader import Column, Table
 
-if TYPE_CHECKING:
-    import numpy as np
-
-    from fog_learning.data.tables.reader import Column, Table
-
-    Array = np.ndarray[Any, Any]
+Array = np.ndarray[Any, Any]
 
 GAP: Final = 1.5
 """In periods: one missing row is a gap, and jitter is not."""
@@ -40,8 +38,6 @@ class Series:
 
     def starts(self, width: int, step: int, to_the_end: bool = False) -> tuple[Array, Array]:
         """Return the first place of each window of so many rows, and the end of its run. to_the_end: each run's last row ends a window, too."""
-        import numpy as np
-
         first, end = self.runs[self.runs[:, 1] - self.runs[:, 0] >= width].T
         room = end - first - width
         counts = (-(-room // step) if to_the_end else room // step) + 1
@@ -64,8 +60,6 @@ def series_of(where: object, table: Table, time: Column | None, group: Column | 
     Raises:
         DataError: Two different rows of a group have the same time, or the rows come at another rate.
     """
-    import numpy as np
-
     placed = np.ones(table.rows, bool)
     for column in filter(None, (time, group)):
         placed &= ~column.missing
@@ -105,8 +99,6 @@ def series_of(where: object, table: Table, time: Column | None, group: Column | 
 
 def moment(time: Column, row: int) -> str:
     """Write the time of a row: a timestamp as ISO 8601 in UTC, a number as it is."""
-    import numpy as np
-
     value = float(time.values[row])
     if time.kind != "time":
         return str(int(value)) if value.is_integer() else repr(value)
@@ -115,8 +107,6 @@ def moment(time: Column, row: int) -> str:
 
 def _ranks(words: Sequence[str]) -> Array:
     """Number the groups by name, so that the order of the file does not matter. The last entry is for a missing one."""
-    import numpy as np
-
     rank = {word: at for at, word in enumerate(sorted(words, key=natural))}
     return np.array([*map(rank.__getitem__, words), -1], np.int64)
 
@@ -132,8 +122,6 @@ def _without_summer_time(table: Table, rows: Array, groups: Array, time: Column)
     Returns:
         (times that keep rising, the first row after each step).
     """
-    import numpy as np
-
     steps, joined = np.diff(time.values[rows]), np.diff(groups[rows]) == 0
     if time.kind != "time" or not joined.any():
         return time, []
@@ -162,8 +150,6 @@ def _without_summer_time(table: Table, rows: Array, groups: Array, time: Column)
 
 def _differ(table: Table, one: Array, other: Array) -> Array:
     """Tell for each pair of rows whether any column differs."""
-    import numpy as np
-
     differ = np.zeros(len(one), bool)
     for column in table.columns.values():
         differ |= (column.values[one] != column.values[other]) & ~(column.missing[one] & column.missing[other])
@@ -172,8 +158,6 @@ def _differ(table: Table, one: Array, other: Array) -> Array:
 
 def _once(table: Table, rows: Array, groups: Array, time: Column, written: Column, how: Windowing) -> Array:
     """Leave out the sorted rows that repeat the one before. DataError for those that only share its time. written: the time as in the file."""
-    import numpy as np
-
     again = np.flatnonzero((np.diff(time.values[rows]) == 0) & (np.diff(groups) == 0))
     one, other = rows[again], rows[again + 1]
     if (differ := _differ(table, one, other)).any():
@@ -192,8 +176,6 @@ def _once(table: Table, rows: Array, groups: Array, time: Column, written: Colum
 
 def _period(steps: Array) -> float:
     """Measure the mean time between rows, without the gaps."""
-    import numpy as np
-
     if not len(steps):
         return 0.0
     usual = np.quantile(steps, 0.5, method="lower")

@@ -6,9 +6,10 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
+import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.wire.data.inputs import ColumnKind
@@ -25,10 +26,7 @@ from fog_learning.data.tables.prediction import Asked
 from fog_learning.data.tables.reader import Column, Table, TableFiles, open_table
 from fog_learning.data.train_test import HOLDOUT
 
-if TYPE_CHECKING:
-    import numpy as np
-
-    Array = np.ndarray[Any, Any]
+Array = np.ndarray[Any, Any]
 
 MOST_VALUES: Final = 1 << 28
 """In the windows of one table, each of which is a copy of its rows: 1 GiB in float32."""
@@ -105,8 +103,6 @@ def asked_windows(files: Sequence[Path], columns: Columns, shape: tuple[int, ...
     Raises:
         DataError: The table lacks a column, has another rate, or gives no window.
     """
-    import numpy as np
-
     how = columns.windows
     assert how is not None
     if shape != (len(columns.features), how.length):
@@ -167,8 +163,6 @@ def _label(file: Path, names: list[str], columns: Columns) -> str:
 
 def _signals(source: TableFiles, features: tuple[str, ...], columns: Columns, how: Windowing, asked: bool = False) -> _Signals:
     """Read and check the columns. asked: by a finished model, which needs no labels."""
-    import numpy as np
-
     where = source.files[0] if len(source.files) == 1 else source.files[0].parent
     places = named_places(source.files[0], source.names)
     if asked:  # as for a model of single rows, the letter case of a name does not matter
@@ -258,8 +252,6 @@ def _summary(signals: _Signals, windows: int, width: int) -> str:
 
 def _cut(signals: _Signals, starts: Array, length: int, dtype: str) -> Array:
     """Copy the windows: (windows, columns, length)."""
-    import numpy as np
-
     if len(starts) * len(signals.features) * length > MOST_VALUES:
         raise DataError(
             f"{signals.where} gives {len(starts)} windows of {len(signals.features)} x {length} values, but the limit is {MOST_VALUES} values; "
@@ -274,8 +266,6 @@ def _cut(signals: _Signals, starts: Array, length: int, dtype: str) -> Array:
 
 def _targets(signals: _Signals, starts: Array, ends: Array, how: Windowing) -> Labels | Array | None:
     """Give each window its most frequent class, its last value, or the values after it, which are NaN from its place in `ends` on."""
-    import numpy as np
-
     if signals.label is None:
         return None
     values, last = signals.label.values[signals.series.rows], starts + how.length - 1
@@ -299,8 +289,6 @@ def _targets(signals: _Signals, starts: Array, ends: Array, how: Windowing) -> L
 
 def _numbered(where: Path, given: list[Labels | Array | None], counts: list[int], how: Windowing) -> tuple[list[Array], int, tuple[str, ...]]:
     """As `numbered`, for any kind of targets. Without labels all windows have class 0."""
-    import numpy as np
-
     if classes := [each for each in given if isinstance(each, Labels)]:
         return numbered(where, classes)
     return (
@@ -311,6 +299,4 @@ def _numbered(where: Path, given: list[Labels | Array | None], counts: list[int]
 
 
 def _spans(series: Series, starts: Array, how: Windowing) -> Array:
-    import numpy as np
-
     return np.stack([series.groups[starts], starts, starts + how.length + how.forecast], axis=1)

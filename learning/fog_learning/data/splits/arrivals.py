@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import numpy as np
 
 from fog_learning.data.random_streams import stream
 from fog_learning.job.sections import Arrivals
 
-if TYPE_CHECKING:
-    import numpy as np
-
-    Rows = np.ndarray[Any, Any]
+Rows = np.ndarray[Any, Any]
 
 
 def arrival_counts(rows: int, arrive: Arrivals, seed: int, slot: int) -> Rows:
     """int64 (intervals,): how many of the slot's rows arrive in each interval; none arrives twice, so that the last intervals may have fewer."""
-    import numpy as np
-
     draws, mean = stream("arrivals", seed, slot), rows * arrive.part / arrive.intervals
     if arrive.rate == "uniform":
         drawn = np.floor(draws.random_sample(arrive.intervals) * (2.0 * mean + 1.0))
@@ -29,8 +26,6 @@ def arrival_counts(rows: int, arrive: Arrivals, seed: int, slot: int) -> Rows:
 
 def arriving_rows(rows: int, arrive: Arrivals, seed: int, slot: int, first: int, last: int) -> tuple[Rows, Rows]:
     """(numbers of the rows that arrive in the intervals first … last, counted from 1; the interval of each), both int64."""
-    import numpy as np
-
     ends = np.concatenate([[0], np.cumsum(arrival_counts(rows, arrive, seed, slot))])
     last = min(last, arrive.intervals)
     if first > last:

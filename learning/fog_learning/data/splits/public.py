@@ -5,19 +5,19 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from fog_learning.data import load_dataset, places
+import numpy as np
+
+from fog_learning.data import places
 from fog_learning.data.array_files.idx import load_idx
 from fog_learning.data.base import Columns, DataError, Dataset
+from fog_learning.data.loading import load_dataset
 from fog_learning.data.random_streams import stream
 from fog_learning.data.requests.prediction_inputs import load_asked
 from fog_learning.data.train_test import visible
 
-if TYPE_CHECKING:
-    import numpy as np
-
-    Array = np.ndarray[Any, Any]
+Array = np.ndarray[Any, Any]
 
 
 def set_aside(dataset: Dataset, rows: int, train_limit: int | None, seed: int) -> Dataset:
@@ -47,8 +47,6 @@ def with_named(dataset: Dataset, name: str, rows: int, paths: Mapping[str, str],
 
 def public_digest(rows: Array) -> str:
     """16 hex digits, the same for equal values in equal order, whatever type they are stored in."""
-    import numpy as np
-
     digest = hashlib.sha256()
     for first in range(0, len(rows), 256):
         digest.update(np.asarray(rows[first : first + 256], "<f8").tobytes())

@@ -6,16 +6,16 @@ an example looks the same whatever other rows there are, and in whatever order.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+import numpy as np
 
 from fog_learning.data.base import DataError
+from fog_learning.data.ids import mixed
 from fog_learning.data.random_streams import stream
 from fog_learning.job.views import View
 
-if TYPE_CHECKING:
-    import numpy as np
-
-    Array = np.ndarray[Any, Any]
+Array = np.ndarray[Any, Any]
 
 BLOCK: Final = 2048
 """Images that are transformed at a time."""
@@ -32,8 +32,6 @@ KEPT: Final = 0.8
 
 def seen(x: Array, ids: Array, view: View, *name: int | str) -> Array:
     """x (rows, channels, …) through a view, in the dtype of x. ids: int64 (rows,). name: of the random numbers. DataError if x has no such view."""
-    import numpy as np
-
     if lack := view.misfit(x.shape[1:]):
         raise DataError(f"data.views: there is no view with {lack}")
     if view.channels or view.transform != "none":
@@ -54,21 +52,11 @@ def seen(x: Array, ids: Array, view: View, *name: int | str) -> Array:
 
 def _draws(ids: Array, count: int, *name: int | str) -> Array:
     """(count, rows) numbers in [0, 1), by SplitMix64 (Steele et al. 2014): a generator of numpy would make them depend on the order of rows."""
-    import numpy as np
-
     low, high = stream(*name).randint(0, 2**32, 2, dtype=np.uint64)
     step = np.uint64(0x9E3779B97F4A7C15)
-    state = _mixed(ids.astype(np.uint64) * step ^ (low | high << np.uint64(32)))
+    state = mixed(ids.astype(np.uint64) * step ^ (low | high << np.uint64(32)))
     turns = np.arange(1, count + 1, dtype=np.uint64)[:, None] * step
-    return (_mixed(state + turns) >> np.uint64(11)) * 2.0**-53
-
-
-def _mixed(z: Array) -> Array:
-    import numpy as np
-
-    z = (z ^ z >> np.uint64(30)) * np.uint64(0xBF58476D1CE4E5B9)
-    z = (z ^ z >> np.uint64(27)) * np.uint64(0x94D049BB133111EB)
-    return z ^ z >> np.uint64(31)
+    return (mixed(state + turns) >> np.uint64(11)) * 2.0**-53
 
 
 def _stored(values: Array, dtype: np.dtype[Any]) -> Array:
@@ -82,8 +70,6 @@ def _wide(x: Array) -> Array:
 
 def _blurred(x: Array, draws: Array) -> Array:
     """Beyond its edge an image goes on mirrored."""
-    import numpy as np
-
     weights = np.exp(-0.5 * (np.arange(-REACH, REACH + 1) / SIGMA) ** 2)
     weights = weights / weights.sum()
     values = _wide(x)
@@ -98,8 +84,6 @@ def _blurred(x: Array, draws: Array) -> Array:
 
 def _erased(x: Array, draws: Array) -> Array:
     """A rectangle of 0, of random area, ratio and place."""
-    import numpy as np
-
     height, width = x.shape[2:]
     area = (ERASED[0] + draws[0] * (ERASED[1] - ERASED[0])) * height * width
     ratio = np.exp(np.log(RATIO[0]) + draws[1] * np.log(RATIO[1] / RATIO[0]))
@@ -114,8 +98,6 @@ def _erased(x: Array, draws: Array) -> Array:
 
 def _cropped(x: Array, draws: Array) -> Array:
     """A part at a random place, stretched by bilinear interpolation."""
-    import numpy as np
-
     kept = [max(1, round(KEPT * size)) for size in x.shape[2:]]
     places = [np.floor(draw * (size - part + 1)).astype(np.int64) for draw, size, part in zip(draws, x.shape[2:], kept, strict=False)]
     parts = np.lib.stride_tricks.sliding_window_view(x, kept, axis=(2, 3))

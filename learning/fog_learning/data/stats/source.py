@@ -9,9 +9,9 @@ from typing import Final
 import numpy as np
 
 from fog_common.wire.types import FEW
-from fog_learning.data import load_dataset, unpacked
 from fog_learning.data.base import Columns, DataError, Unclear
 from fog_learning.data.contents import surveyed
+from fog_learning.data.loading import load_dataset, unpacked
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS
 from fog_learning.data.tables.files import Parts, table_files
 from fog_learning.data.tables.reader import Column, open_table

@@ -10,8 +10,9 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+import numpy as np
 from msgspec.structs import replace as changed
 
 from fog_common.disclosure import Problem, problem_of
@@ -27,10 +28,7 @@ from fog_learning.data.tables.reader.spelling import MARKS
 from fog_learning.data.train_test import LabelledRows, assembled
 from fog_learning.job.table_format import TableFormat
 
-if TYPE_CHECKING:
-    import numpy as np
-
-    Array = np.ndarray[Any, Any]
+Array = np.ndarray[Any, Any]
 
 
 def check_complete(table: Table, at: int, name: str) -> None:
@@ -46,8 +44,6 @@ def check_complete(table: Table, at: int, name: str) -> None:
 
 def complete_rows(file: object, table: Table, places: Collection[int]) -> Table:
     """Drop the rows that lack a value in one of these columns, with a note. DataError if none is left."""
-    import numpy as np
-
     lacking = np.logical_or.reduce([table.columns[at].missing for at in places])
     if not lacking.any():
         return table
@@ -73,8 +69,6 @@ def own_columns(table: Table, features: dict[str, int], columns: Columns, earlie
 
 def raw_matrix(table: Table, features: dict[str, int], own: Sequence[InputColumn], columns: Columns, dtype: str = "") -> Array:
     """As `feature_matrix`, with the raw values of `Dataset.columns`. DataError with the line of a value that is missing and may not be."""
-    import numpy as np
-
     dtypes = [_checked_dtype(table, at, name, columns.missing == "keep") for name, at in features.items()]
     x = np.empty((table.rows, len(own)), dtype or max(dtypes))
     for to, (at, wanted) in enumerate(zip(features.values(), own, strict=True)):
@@ -214,8 +208,6 @@ def feature_matrix(table: Table, features: dict[str, int], dtype: str = "") -> A
         features: Name -> place, in the model's order.
         dtype: Of x; '' = the smallest that keeps what can be learned from the columns.
     """
-    import numpy as np
-
     for name, at in features.items():
         if (kind := table.columns[at].kind) in ("word", "time"):
             raise Unclear(
@@ -244,8 +236,6 @@ def check_column(table: Table, at: int, name: str, remedy: str = "correct or rem
 
 def labels_of(table: Table, at: int, name: str) -> Labels | Array:
     """The classes in a column of words, or the numbers to be learned in another. DataError with the line of a label that is missing."""
-    import numpy as np
-
     column = table.columns[at]
     words = tuple(map(word, column.words))
     missing = np.array([*(not each for each in words), True])[column.values] if column.kind == "word" else column.missing

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import tau
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+import numpy as np
 
 from fog_common.wire.data.inputs import PERIODS_S, InputColumn
 from fog_learning.data.tables.columns import UNSCALED
 from fog_learning.data.tables.reader.table import Column
 
-if TYPE_CHECKING:
-    import numpy as np
-
-    Array = np.ndarray[Any, Any]
+Array = np.ndarray[Any, Any]
 
 BLOCK_ROWS: Final = 16_384
 """Rows that are encoded at a time, so that no second copy of all is needed."""
@@ -21,14 +20,10 @@ BLOCK_ROWS: Final = 16_384
 
 def encoded(inputs: Sequence[InputColumn], columns: Sequence[Column]) -> Array:
     """Encode one column for each of `inputs`, of its kind, as float64 (rows, sum of the widths). A missing number without a `fill` stays NaN."""
-    import numpy as np
-
     return np.concatenate([_encoded(wanted, column) for wanted, column in zip(inputs, columns, strict=True)], axis=1)
 
 
 def _encoded(wanted: InputColumn, column: Column) -> Array:
-    import numpy as np
-
     if wanted.kind == "word":
         known = {word: at for at, word in enumerate(wanted.words)}
         places = np.array([*(known.get(word, -1) for word in column.words), -1])[column.values]
@@ -41,7 +36,6 @@ def _encoded(wanted: InputColumn, column: Column) -> Array:
 
 def encoded_rows(inputs: Sequence[InputColumn], own: Sequence[InputColumn], x: Array, dtype: Any = "float64") -> Array:
     """As `encoded`, of the raw rows x of a data set whose `Dataset.columns` are `own`; with () all its columns are numbers."""
-    import numpy as np
 
     def column(rows: Array, at: int) -> Column:
         if own and own[at].kind == "word":
@@ -56,6 +50,4 @@ def encoded_rows(inputs: Sequence[InputColumn], own: Sequence[InputColumn], x: A
 
 def trial_rows(own: Sequence[InputColumn], x: Array) -> Array:
     """Raw rows with zeros for words, times and missing values, on which the preflight tries a model as wide as they are."""
-    import numpy as np
-
     return np.where(np.isnan(x) | np.array([column.kind in UNSCALED for column in own]), 0, x)

@@ -5,14 +5,14 @@ from __future__ import annotations
 import re
 import unicodedata
 
+import numpy as np
+
 from fog_learning.data.base import Dataset
 from fog_learning.data.tables.column_roles import listed
 
 
 def likely_mistakes(dataset: Dataset) -> tuple[str, ...]:
     """Sentences about classes that are probably slips: those that are spelled nearly alike, and those that only the test part has."""
-    import numpy as np
-
     if dataset.train_y.dtype.kind == "f":
         return ()
     names, where = dataset.class_names, dataset.origin

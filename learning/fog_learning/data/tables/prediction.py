@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+import numpy as np
 from msgspec.structs import replace as changed
 
 from fog_common.wire.data.inputs import ColumnKind, InputColumn
@@ -18,10 +19,7 @@ from fog_learning.data.tables.encoding import encoded
 from fog_learning.data.tables.reader import Column, Table, TableFiles
 from fog_learning.data.tables.reader.spelling import is_missing_word
 
-if TYPE_CHECKING:
-    import numpy as np
-
-    Array = np.ndarray[Any, Any]
+Array = np.ndarray[Any, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +54,6 @@ def asked_table(file: Path, columns: Columns, inputs: Sequence[InputColumn] = ()
     Raises:
         DataError: A column of the model is missing, or a value is not of its kind.
     """
-    import numpy as np
-
     known = (*columns.format.not_missing, *(each for column in inputs for each in column.words if is_missing_word(each)))
     source, choice, by_name = _chosen(file, replace(columns, format=changed(columns.format, not_missing=known)))
     kinds: dict[int, ColumnKind | None] = {at: each.kind for at, each in zip(choice.features.values(), inputs, strict=False)}
@@ -145,8 +141,6 @@ def _alike(name: str, columns: list[str]) -> str:
 
 def _checked(table: Table, at: int, wanted: InputColumn) -> list[str]:
     """Sentences about the values of a column that the model replaces. DataError for one that it cannot take."""
-    import numpy as np
-
     column, notes = table.columns[at], []
     missing = column.missing
     if wanted.kind == "word":

@@ -20,7 +20,8 @@ from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.backend import BackendDefaults, OpResult
 from fog_learning.core.op import function_of
 from fog_learning.core.registry import plan_of
-from fog_learning.data import Columns, Dataset, load_dataset
+from fog_learning.data import Columns, Dataset
+from fog_learning.data.loading import load_dataset
 from fog_learning.data.splits.exit_holdout import exit_split
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.registry_model import card_learner, registered_model

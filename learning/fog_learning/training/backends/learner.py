@@ -430,7 +430,7 @@ class LearnerBackend(BackendDefaults):
         """Returns the bytes of the Learner's state. The strategy runs elsewhere, so a trial that misses its config or extras proves nothing."""
         mechanism, fraction = None, 1.0
         if self.job.privacy.per_row:
-            from fog_learning.privacy.preflight import trial_mechanism
+            from fog_learning.privacy.noise import trial_mechanism
 
             rate, steps = self.poisson_schedule(slot)
             mechanism = trial_mechanism(rate, min(steps, TRIAL_STEPS))

@@ -23,7 +23,7 @@ from fog_learning.models import ModelSpec, Shape, resolve_model
 from fog_learning.models.exits import exit_keys
 
 ReadDataset = Callable[[str, Mapping[str, str], Mapping[str, str], Columns], Dataset]
-"""As fog_learning.data.load_dataset."""
+"""As fog_learning.data.loading.load_dataset."""
 SAY_SHAPE: Final = "or set model.input_shape and model.classes, which a node without the data cannot know"
 
 

@@ -20,7 +20,8 @@ from fog_learning.core.backend import Backend, BackendDefaults, OpResult, open_b
 from fog_learning.core.model_card import shared_layout
 from fog_learning.core.op import Engine
 from fog_learning.core.registry import method_of
-from fog_learning.data import NoData, load_dataset
+from fog_learning.data import NoData
+from fog_learning.data.loading import load_dataset
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec, Shape, is_own, model_name

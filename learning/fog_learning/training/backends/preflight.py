@@ -157,7 +157,7 @@ def inspect(backend: TensorBackend, device: Device, slots: Iterable[int], evalua
     """
     found, slots = Findings(), set(slots)
     of_model: tuple[Callable[[], list[str]], ...] = (
-        lambda: _device(device),
+        lambda: [] if device.problem is None else [device.problem],
         lambda: [lack] if (lack := shape_unsaid(backend.job)) else [],
         lambda: _model(backend, found, alone=not slots, idle=not (slots or _rates(backend, slots, evaluates))),
         lambda: _weights(backend, found),
@@ -177,10 +177,6 @@ def inspect(backend: TensorBackend, device: Device, slots: Iterable[int], evalua
         if found.problems:
             break
     return found
-
-
-def _device(device: Device) -> list[str]:
-    return [] if device.problem is None else [public(device.problem)]
 
 
 def _model(backend: TensorBackend, found: Findings, alone: bool, idle: bool) -> list[str]:

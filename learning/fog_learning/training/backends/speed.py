@@ -30,11 +30,11 @@ TRAIN: Final = 3
 """A training step in forward passes."""
 
 
-def measure(budget_s: float = BUDGET_S) -> Speed:
-    """Within about budget_s. One thread is timed by its processor time: load by other processes at this moment says little about later."""
+def measure() -> Speed:
+    """Within about BUDGET_S. One thread is timed by its processor time: load by other processes at this moment says little about later."""
     large, small = _Standard(28, BATCH), _Standard(8, 1)
-    step_s, forward_s = min(_seconds(large.step, 0.6 * budget_s)), min(_seconds(large.forward, 0.2 * budget_s))
-    op_s = min(median(_seconds(small.step, 0.2 * budget_s)), step_s / 2)
+    step_s, forward_s = min(_seconds(large.step, 0.6 * BUDGET_S)), min(_seconds(large.forward, 0.2 * BUDGET_S))
+    op_s = min(median(_seconds(small.step, 0.2 * BUDGET_S)), step_s / 2)
     return Speed(TRAIN * large.flops / (step_s - op_s), op_s, large.flops / forward_s)
 
 

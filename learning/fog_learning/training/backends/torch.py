@@ -24,7 +24,7 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments, function_of
 from fog_learning.core.registry import method_of, plan_of
 from fog_learning.core.torch_weights import NAMES, Weights, as_arrays, as_weights, decode, encode
-from fog_learning.data import load_dataset
+from fog_learning.data.loading import load_dataset
 from fog_learning.data.private_sets import in_hash_order, without_holdout
 from fog_learning.job.pretrained import is_pretrained, pretrained_of
 from fog_learning.job.sections import JobFile

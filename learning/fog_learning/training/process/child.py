@@ -1,6 +1,6 @@
 """Inside the process of a user's code: answers the worker, builds the user's Learners, calls them, checks what they return, and words their errors.
 
-Imports only numpy and the standard library beside the user's code. The other end is process.py.
+Imports only numpy and the standard library beside the user's code. The other end is parent.py.
 """
 
 from __future__ import annotations

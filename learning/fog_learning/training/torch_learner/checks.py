@@ -11,6 +11,7 @@ from torch import Tensor, jit, nn, optim
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
+from fog_common.wire.text import listed
 from fog_learning.training.job_warnings import warn
 
 
@@ -29,10 +30,10 @@ def unoptimised_parameters(model: nn.Module, stateful: Collection[Any]) -> list[
     known = {id(each) for module in (model, *stateful) if isinstance(module, nn.Module) for each in module.parameters()}
     missing = [name for name, each in model.named_parameters() if optimisers and each.requires_grad and id(each) not in optimised]
     if outside := [each for key, each in optimised.items() if each.requires_grad and key not in known]:
-        found = f"the optimiser holds parameters that are not the model's (shapes {some_of([str(tuple(each.shape)) for each in outside])})"
+        found = f"the optimiser holds parameters that are not the model's (shapes {listed([str(tuple(each.shape)) for each in outside], 4)})"
         if missing:
             raise ConfigError(
-                public(f"{found}, and lacks {some_of(missing)}; build the optimiser after you have replaced layers or copied the model")
+                public(f"{found}, and lacks {listed(missing, 4)}; build the optimiser after you have replaced layers or copied the model")
             )
         raise ConfigError(
             public(
@@ -120,7 +121,3 @@ def required_arguments(step: Any) -> list[str]:
     parameters = signature(step).parameters.values()
     named = [each for each in parameters if each.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)]
     return [each.name for each in named if each.default is Parameter.empty and each.name != "self"]  # a scheduler wraps the unbound step
-
-
-def some_of(names: Sequence[str]) -> str:
-    return ", ".join(names[:4]) + (f" and {len(names) - 4} more" if len(names) > 4 else "")

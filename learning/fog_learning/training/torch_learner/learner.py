@@ -19,6 +19,7 @@ import numpy as np
 import torch
 
 from fog_common.disclosure import public
+from fog_common.wire.text import listed
 from fog_learning.training.job_warnings import warn
 from fog_learning.training.learner import Arrays, Context, Learner, Round
 from fog_learning.training.torch_learner import checks, loaders, loop
@@ -321,9 +322,9 @@ class TorchLearner(Learner):
         unchanged = [name for name in suspects if np.array_equal(trained[name], start[name])]
         remedy = "add them to it, or freeze them with requires_grad_(False), which also saves their traffic"
         if unchanged and self.optimizer is not None:
-            warn(public(f"the optimiser lacks {checks.some_of(unchanged)}, so they are not trained; {remedy}"))
+            warn(public(f"the optimiser lacks {listed(unchanged, 4)}, so they are not trained; {remedy}"))
         elif len(unchanged) < len(self._trainable) and (stuck := checks.with_gradients(self.model, unchanged)):
-            warn(f"{checks.some_of(stuck)} got gradients but did not change, so your optimiser probably lacks them; {remedy}")
+            warn(f"{listed(stuck, 4)} got gradients but did not change, so your optimiser probably lacks them; {remedy}")
 
     def _count_batches(self, loader: Any) -> float:
         """0 if unknown."""

@@ -18,7 +18,8 @@ from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
 from fog_common.wire.data.anomalies import Threshold
 from fog_learning.core.model_card import read_card
-from fog_learning.data import Columns, load_dataset
+from fog_learning.data import Columns
+from fog_learning.data.loading import load_dataset
 from fog_learning.serving.export.ops import convert_model
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.export.trial_run import TrialSession

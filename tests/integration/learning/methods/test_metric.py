@@ -35,7 +35,7 @@ def sureness(outputs: Tensor, targets: Tensor) -> dict[str, float]:
     ids=["fedavg", "federated", "fog", "gossip", "fcddt", "centralized"],
 )
 def test_a_job_with_another_metric_runs_and_shows_it(monkeypatch: pytest.MonkeyPatch, method: dict[str, Any], changes: dict[str, Any]) -> None:
-    monkeypatch.setitem(LOSSES, "cross_entropy", replace(LOSSES["cross_entropy"], metrics=("sureness",), score=sureness))
+    monkeypatch.setitem(LOSSES, "cross_entropy", replace(LOSSES["cross_entropy"], score=sureness))
     monkeypatch.setitem(BY_LOSS, "cross_entropy", (SURENESS,))
     world = Simulation(2, PRESETS["lan"], torch_backend, seed=1)
     spec = {"name": "sure", "method": method, "model": {"name": "mlp", "hidden": [4]}, "data": {"name": "digits"}, "train": {"rounds": 2}, **changes}

@@ -18,7 +18,8 @@ from fog_common.wire import tensors
 from fog_common.wire.api.jobs import CARD
 from fog_coordinator.registry.model_card import card
 from fog_learning.core.evaluation_sums import pooled, rated_numbers
-from fog_learning.data import Columns, load_dataset
+from fog_learning.data import Columns
+from fog_learning.data.loading import load_dataset
 from fog_learning.job.sections import Evaluation, JobFile, job_spec
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from, load_job

@@ -11,7 +11,7 @@ import torch
 from fog_common.errors import ConfigError, OpError
 from fog_lab.papers.stage import Stage, star
 from fog_learning.core.arrays import Arrays
-from fog_learning.data import load_dataset
+from fog_learning.data.loading import load_dataset
 from fog_learning.data.random_streams import stream
 from fog_learning.research.distill.ops.consensus import others_mean
 from fog_learning.training.backends.numpy import PlainBackend

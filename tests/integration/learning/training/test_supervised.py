@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from fog_common.errors import ConfigError
-from fog_learning.data import load_dataset
+from fog_learning.data.loading import load_dataset
 from fog_learning.training.metrics import as_numbers
 from fog_learning.validation.job_reader import job_from
 from fog_sim.local import LocalRun, run_local

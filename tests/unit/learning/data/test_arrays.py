@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 import torch
 
-from fog_learning.data import Columns, DataError, Dataset, load_dataset
+from fog_learning.data import Columns, DataError, Dataset
 from fog_learning.data.arrays import divided, turned
+from fog_learning.data.loading import load_dataset
 
 Y = np.arange(40) % 4
 

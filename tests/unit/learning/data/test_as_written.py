@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_learning.data import Columns, load_dataset
+from fog_learning.data import Columns
+from fog_learning.data.loading import load_dataset
 from fog_learning.validation.job_reader import job_from
 
 

@@ -16,7 +16,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fog_learning.data import Columns, DataError, arrays, load_dataset
+from fog_learning.data import Columns, DataError, arrays
+from fog_learning.data.loading import load_dataset
 from fog_learning.job.images import ImageSection
 from support.few import draws
 

@@ -15,7 +15,8 @@ from fog_common.errors import ConfigError
 from fog_common.sealing.vocabulary import words_of
 from fog_common.wire.data.inputs import ExampleSet, InputColumn, Inputs, NodeColumn
 from fog_coordinator.preflight.consistency import _misfit_examples, _unequal_forms
-from fog_learning.data import DataError, Dataset, load_dataset
+from fog_learning.data import DataError, Dataset
+from fog_learning.data.loading import load_dataset
 from fog_learning.data.moments import examples_of
 from fog_learning.data.requests.dataframes import encoded_columns
 from fog_learning.data.scaling import inputs_of

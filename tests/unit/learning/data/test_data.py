@@ -12,7 +12,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fog_common.errors import ConfigError
-from fog_learning.data import DATASETS, DataError, Scale, known_shape, load_dataset, partition
+from fog_common.wire.data.inputs import Scale
+from fog_learning.data import DataError, partition
+from fog_learning.data.known import DATASETS, known_shape
+from fog_learning.data.loading import load_dataset
 from fog_learning.data.random_streams import stream
 from fog_learning.job.sections import Partition
 from support.few import draws
@@ -170,10 +173,10 @@ def test_npz_with_one_file_with_two_and_with_subjects(tmp_path: Path):
     np.savez(tmp_path / "two" / "a-test.npz", x=x[30:], y=y[30:])
     two = load_dataset("two", {}, {"FOGLEARN_DATA": str(tmp_path)})
     assert np.array_equal(two.test_x, x[30:].transpose(0, 3, 1, 2))
-    np.savez(tmp_path / "people.npz", x=np.random.RandomState(0).normal(5, 3, (40, 2, 7)), y=y, subject=np.arange(40) // 4)
+    subject = np.arange(40) // 4
+    np.savez(tmp_path / "people.npz", x=subject[:, None, None] * np.ones((2, 7)), y=y, subject=subject)
     people = load_dataset("people", {"people": str(tmp_path / "people.npz")}, {})
-    assert people.train_groups is not None
-    assert (len(np.unique(people.train_groups)), people.input_shape) == (8, (2, 7))
+    assert (len(np.unique(people.train_x)), len(np.unique(people.test_x)), people.input_shape) == (8, 2, (2, 7))
 
 
 def test_npz_never_unpickles(tmp_path: Path):

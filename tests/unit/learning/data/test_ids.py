@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fog_learning.data import Columns, DataError, Dataset, load_dataset
+from fog_learning.data import Columns, DataError, Dataset
 from fog_learning.data.ids import ids_of
+from fog_learning.data.loading import load_dataset
 
 X, Y = np.arange(80.0).reshape(40, 2), np.arange(40) % 4
 

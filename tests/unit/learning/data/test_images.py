@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fog_learning.data import Columns, DataError, Dataset, arrays, load_dataset
+from fog_learning.data import Columns, DataError, Dataset, arrays
+from fog_learning.data.loading import load_dataset
 
 
 def picture(path: Path, value: int = 7, size: tuple[int, int] = (6, 4), mode: str = "L", **options: object) -> None:

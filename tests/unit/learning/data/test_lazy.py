@@ -11,11 +11,12 @@ import torch
 from PIL import Image, ImageFile
 
 from fog_common.wire.data.media import ImageInput
-from fog_learning.data import Columns, DataError, load_dataset
+from fog_learning.data import Columns, DataError
 from fog_learning.data.array_files import npz
 from fog_learning.data.contents import contents
 from fog_learning.data.images.pixels import decoded, opened, reduced
 from fog_learning.data.lazy import LazyRows
+from fog_learning.data.loading import load_dataset
 from fog_learning.job.images import ImageSection
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from

@@ -12,8 +12,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fog_learning.data import Columns, DataError, Dataset, load_dataset
+from fog_learning.data import Columns, DataError, Dataset
 from fog_learning.data.contents import contents
+from fog_learning.data.loading import load_dataset
 from fog_learning.data.requests.prediction_inputs import load_asked
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from

@@ -7,7 +7,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fog_learning.data import Columns, DataError, Dataset, load_dataset
+from fog_learning.data import Columns, DataError, Dataset
+from fog_learning.data.loading import load_dataset
 
 
 def read(folder: Path, columns: Columns = Columns(), **files: str) -> Dataset:

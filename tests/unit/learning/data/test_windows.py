@@ -15,7 +15,8 @@ from fog_common.errors import ConfigError
 from fog_common.wire.data.windows import Windowing
 from fog_coordinator.preflight.consistency import _misfit_examples, _unequal_forms
 from fog_coordinator.serving.rollout_candidate import _changes
-from fog_learning.data import Columns, DataError, Dataset, load_dataset
+from fog_learning.data import Columns, DataError, Dataset
+from fog_learning.data.loading import load_dataset
 from fog_learning.data.moments import examples_of
 from fog_learning.data.requests.prediction_inputs import Asked, load_asked
 from fog_learning.data.scaling import inputs_of

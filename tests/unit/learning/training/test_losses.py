@@ -25,8 +25,8 @@ def test_every_loss_that_a_job_may_name_exists_and_no_other():
     assert set(get_args(get_type_hints(JobFile)["loss"])) == set(LOSSES)
 
 
-def test_the_headline_of_a_loss_names_its_metrics():
-    assert {name: tuple(figure.name for figure in BY_LOSS[name]) for name in BY_LOSS} == {name: loss.metrics for name, loss in LOSSES.items()}
+def test_every_loss_has_its_metrics():
+    assert BY_LOSS.keys() == LOSSES.keys()
 
 
 @pytest.mark.parametrize("name", LOSSES)
@@ -50,7 +50,7 @@ def test_a_rating_has_the_metrics_of_the_loss(name: str, kind: str):
     backend = backend_for(job) if kind == "torch" else StandinBackend(job, {}, 4)
     weights = backend.run("init", "server", {}, {})[0]["weights"]
     numbers = backend.run("evaluate", "server", {"weights": weights}, {"round": 1})[1]
-    assert set(with_threshold(rated_numbers(numbers), 0.01)) == {*LOSSES[name].metrics, "rated_loss"}
+    assert set(with_threshold(rated_numbers(numbers), 0.01)) == {*(metric.name for metric in BY_LOSS[name]), "rated_loss"}
 
 
 def test_a_loss_that_does_not_exist_is_refused_with_the_key():

@@ -32,7 +32,7 @@ def blocks(file: Path, encoding: str | None, size: int, notes: list[str]) -> Gen
     """(number of the first line, about `size` characters). Lines end in \\n, except perhaps the last. A run of NUL comes as one."""
     line, rest, total = 1, "", 0
     try:
-        with _opened(file) as stream:
+        with open_unpacked(file) as stream:
             codec = _codec(file, stream.read(1024), encoding, notes)
             stream.seek(0)
             guessed = codec == "utf-8-sig" or (encoding is None and codec == "utf-8")
@@ -61,7 +61,8 @@ def blocks(file: Path, encoding: str | None, size: int, notes: list[str]) -> Gen
         raise DataError(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}", UNREADABLE) from None
 
 
-def _opened(file: Path) -> IO[bytes]:
+def open_unpacked(file: Path) -> IO[bytes]:
+    """Open a plain or gzip file. Its first bytes decide, since browsers unpack some files and leave their names."""
     with file.open("rb") as stream:
         if stream.read(2) != b"\x1f\x8b":
             return file.open("rb")

@@ -16,7 +16,7 @@ import fog_learning
 from fog_common.errors import ConfigError
 from fog_common.files.store import MemoryFiles
 from fog_common.wire.serving.deployment import ExitHead
-from fog_learning.data import load_dataset
+from fog_learning.data.loading import load_dataset
 from fog_learning.data.splits.exit_holdout import is_held
 from fog_learning.models import resolve_model
 from fog_learning.serving.exits.choice import chosen_exits

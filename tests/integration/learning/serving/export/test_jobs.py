@@ -16,7 +16,7 @@ import fog_learning
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.data.inputs import Inputs, Scale
 from fog_coordinator.security.operators import Operators
-from fog_learning.data import load_dataset
+from fog_learning.data.loading import load_dataset
 from fog_learning.data.scaling import inputs_of, own_scale
 from fog_learning.models import resolve_model
 from fog_learning.models.build import build

@@ -12,7 +12,8 @@ import torch
 
 from fog_common.errors import OpError
 from fog_common.wire.data.inputs import Inputs
-from fog_learning.data import Columns, Dataset, load_dataset
+from fog_learning.data import Columns, Dataset
+from fog_learning.data.loading import load_dataset
 from fog_learning.job.sections import Data, Evaluation, GivenScale
 from fog_learning.training.backends.row_sources import Examples, SentRows
 from fog_learning.training.backends.torch import TorchBackend

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from fog_common.errors import OpError
 from fog_common.wire.data.inputs import Inputs
-from fog_learning.data import DataError, Dataset, load_dataset
+from fog_learning.data import DataError, Dataset
+from fog_learning.data.loading import load_dataset
 from fog_learning.data.splits.views import seen
 from fog_learning.job.sections import Data, Evaluation, JobFile, job_spec
 from fog_learning.job.views import View
