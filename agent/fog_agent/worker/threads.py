@@ -69,9 +69,10 @@ from fog_common.wire.control.link_report import LINK_RECEIVED, LINK_SENT, Transf
 from fog_common.wire.control.messages import DesiredJob
 from fog_common.wire.serving.deployment import Deployment
 from fog_learning.core.backend import Backend
-from fog_learning.core.registry import plan_of
+from fog_learning.core.registry import METHODS, plan_of
 from fog_learning.serving.inference.messages import InferReply, InferRequest
 from fog_learning.training.throttling import Pacer
+from fog_learning.validation.job_reader import job_from
 
 if TYPE_CHECKING:
     from fog_agent.worker.http.frontend import HttpFrontend
@@ -341,9 +342,6 @@ class Worker:
 
     def _build(self, desired: DesiredJob) -> Prepared | list[str]:
         """The backend after its preflight, or the problems that the preflight found."""
-        from fog_learning.core.registry import METHODS
-        from fog_learning.validation.job_reader import job_from
-
         METHODS.allow(self._setup.methods)
         setup, job = self._setup, job_from(desired.spec, f"job {desired.job}")
         backend = first_backend(setup, job, desired)

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+from fog_common.errors import ConfigError
 from fog_lab.papers.base import Experiment, ExperimentSettings, Outcome
 
 __all__ = ["EXPERIMENTS", "Experiment", "ExperimentSettings", "Outcome", "data_places", "experiment"]
@@ -170,7 +171,6 @@ def data_places(env: Mapping[str, str]) -> list[Path]:
 def experiment(name: str) -> Experiment:
     """By its name or its short name. ConfigError (exit 2) for an unknown name."""
     from fog_common.config import suggest
-    from fog_common.errors import ConfigError
 
     named = {each.short: each for each in EXPERIMENTS.values() if each.short} | EXPERIMENTS
     if name not in named:

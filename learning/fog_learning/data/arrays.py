@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from math import isfinite
 from typing import TYPE_CHECKING, Any, Final
 
@@ -10,8 +11,6 @@ from fog_learning.data.base import DataError
 from fog_learning.data.lazy import LazyRows
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     import numpy as np
 
     Array = np.ndarray[Any, Any]

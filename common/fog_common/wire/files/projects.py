@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from typing import Annotated, Any, Final
 
 import msgspec
+from blake3 import blake3
 from msgspec import Meta, Struct
 
 from fog_common.errors import ConfigError
@@ -48,8 +49,6 @@ class ShippedProject(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     @property
     def digest(self) -> str:
         """The digest that a node can list. It covers the entry point too, which could otherwise name any installed function."""
-        from blake3 import blake3
-
         return str(blake3(self.statement).hexdigest())
 
     @property

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from fog_lab.papers.base import ExperimentSettings, ResultTable, held
 from fog_lab.papers.stage import Finished, Stage, star
+from fog_learning.data.known import known_shape
 from fog_learning.models import ModelSpec, resolve_model
 from fog_learning.protocols.star import traffic as fedavg
 from fog_learning.research.centralized import costs as centralized
@@ -86,8 +87,6 @@ class Setup(Struct, frozen=True, kw_only=True):
         return {"data": self.data, "model": self.model["name"], nodes_key: self.nodes, **training, "seeds": list(seeds)}
 
     def shape(self) -> ModelSpec:
-        from fog_learning.data.known import known_shape
-
         return resolve_model(self.model, *(known_shape(self.data) or (None, None)))
 
     def run(self, column: Column, seed: int) -> Finished:

@@ -22,6 +22,7 @@ from fog_learning.models import ModelSpec
 from fog_learning.models.build import build
 from fog_learning.models.frozen import frozen_names, same_bits, trained_names
 from fog_learning.models.layers import Shape
+from fog_learning.models.module_cuts import block_names
 from fog_learning.models.pretrained.specs import with_files
 from fog_learning.models.sources import branch, seen_shape
 from fog_learning.training.backends.base_weights import fitted, load_weights
@@ -91,8 +92,6 @@ class Models:
         """In the order of the forward pass; those of a user's own module come from running it once. ConfigError if it cannot be cut."""
         if not self.spec.factory:
             return self.spec.block_names
-        from fog_learning.models.module_cuts import block_names
-
         return block_names(self.module(), self.spec.input_shape)
 
     def built(self, first: int = 0, last: int | None = None) -> nn.Module:

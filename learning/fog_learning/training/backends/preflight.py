@@ -39,6 +39,7 @@ from fog_learning.models import is_own
 from fog_learning.models.custom_checks import takes_whole
 from fog_learning.models.exits import exit_keys
 from fog_learning.models.groups import model_sections
+from fog_learning.models.module_cuts import facts, whole
 from fog_learning.models.spec import ModelSpec
 from fog_learning.training.backends.device import Device
 from fog_learning.training.backends.frozen import NO_BASE, FrozenBase
@@ -398,8 +399,6 @@ def class_set(dataset: Dataset, outputs: int) -> ClassSet:
 
 def described(module: nn.Module, input_shape: tuple[int, ...], cuts: bool) -> tuple[BlockReport, ...]:
     """The blocks of a user's module, or (cuts: False) all of it as one. () if torch cannot tell: the job runs all the same."""
-    from fog_learning.models.module_cuts import facts, whole
-
     try:
         blocks = facts(module, input_shape)[0] if cuts else (whole(module, input_shape),)
     except Exception:  # whatever torch raises when it counts

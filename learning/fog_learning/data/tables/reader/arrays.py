@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import numpy as np
 import pyarrow as pa
@@ -11,9 +11,7 @@ from pyarrow import compute
 
 from fog_learning.data.tables.reader.source import Arrow
 from fog_learning.data.tables.reader.spelling import MARKS_AMONG_VALUES
-
-if TYPE_CHECKING:
-    from fog_learning.data.tables.reader.table import Array
+from fog_learning.data.tables.reader.table import Array
 
 ARROW_MARKS: Final = sorted({spelt for mark in MARKS_AMONG_VALUES for spelt in (mark, mark.upper(), mark.title())})
 """Arrow compares the marks of missing values letter by letter."""

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import pyarrow as pa
-from pyarrow import compute
+from pyarrow import compute, parquet
 
 from fog_learning.data.errors import DataError, Unclear
 from fog_learning.data.tables.reader import source
@@ -49,8 +49,6 @@ class Parquet(Source):
 
     @contextmanager
     def _opened(self) -> Iterator[Any]:
-        from pyarrow import parquet
-
         try:
             with parquet.ParquetFile(self.file) as opened:
                 yield opened
