@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import nullcontext
 from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,8 @@ from fog_sim.links import Fleet
 from support.surface_imports import resolved
 
 LINK = "up_bytes_s: 1e6, down_bytes_s: 1e6, latency_s: 0.01"
+FLOWER = "fog_learning.training.flower."
+"""Its modules import Flower, which has an environment of its own."""
 quietly = pytest.mark.filterwarnings("ignore::FutureWarning")
 
 
@@ -57,6 +60,9 @@ def python(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 def test_every_old_module_gives_the_objects_of_its_successor() -> None:
     for old, new in MODULES.items():
+        if new.startswith(FLOWER):
+            assert find_spec(new) is not None, old
+            continue
         parent, _, last = old.rpartition(".")
         assert not callable(vars(sys.modules.get(parent, sys)).get(last)), f"importing {old} would replace a function of its package"
         with pytest.warns(FutureWarning, match=f"{old} is deprecated; use {new} instead"):
@@ -71,7 +77,7 @@ def test_every_old_module_gives_the_objects_of_its_successor() -> None:
 
 def test_a_package_gives_the_objects_of_the_module_that_had_its_name() -> None:
     for old, new in BECAME_PACKAGES.items():
-        if old.endswith(".flower"):  # needs Flower, which has an environment of its own
+        if new.startswith(FLOWER):
             continue
         successor = importlib.import_module(new)
         names = [name for name, value in vars(successor).items() if getattr(value, "__module__", None) == new]
@@ -210,9 +216,8 @@ def test_the_old_descriptor_of_asynchronous_rounds_takes_its_old_arguments() -> 
 
 @quietly
 def test_old_constants_keep_their_values() -> None:
-    from fog_common.metrics import OP_FAMILIES, REFUSED_UPDATES
-
     from fog_agent.worker import RETRY_SAVE_S
+    from fog_common.metrics import OP_FAMILIES, REFUSED_UPDATES
 
     assert RETRY_SAVE_S == 2.0
     assert OP_FAMILIES == ("train", "average", "evaluate", "consensus", "split", "other")

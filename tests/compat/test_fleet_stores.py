@@ -17,7 +17,7 @@ from fog_agent.daemon.node.assignment_files import DIGEST_BYTES, ENDS, TERM, Ass
 from fog_agent.shared.capture_config import CapturePolicy
 from fog_agent.shared.capture_store import CaptureStore
 from fog_agent.shared.captured_rows import Feedback
-from fog_agent.worker.monitor.drift_tracker import DriftWatch
+from fog_agent.worker.monitor.drift_references import DriftWatch
 from fog_agent.worker.task_log_folder import LogFolder
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.privacy.ledger import LedgerFolder

@@ -19,7 +19,7 @@ def test_an_agent_without_files_imports_nothing_for_them():
 def test_no_server_is_imported_while_http_is_off():
     code = """
 import sys, fog_agent.app, fog_agent.worker.threads
-from fog_agent.worker.http.frontend import HttpConfig, HttpFrontend
+from fog_agent.worker.http.startup import HttpConfig, HttpFrontend
 HttpFrontend(None, HttpConfig(enabled=False)).open()
 assert not {"starlette", "uvicorn", "httptools"} & sys.modules.keys()
 """

@@ -75,7 +75,7 @@ from fog_learning.training.throttling import Pacer
 from fog_learning.validation.job_reader import job_from
 
 if TYPE_CHECKING:
-    from fog_agent.worker.http.frontend import HttpFrontend
+    from fog_agent.worker.http.startup import HttpFrontend
     from fog_agent.worker.monitor.monitor import Monitor
     from fog_learning.privacy.guard import PrivacyGuard
 
@@ -373,7 +373,7 @@ class Worker:
         assert host is not None
         self._start_monitor(host)
         if setup.http is not None:
-            from fog_agent.worker.http.frontend import HttpFrontend
+            from fog_agent.worker.http.startup import HttpFrontend
 
             self._http = HttpFrontend(self, setup.http)
             self._http.open()

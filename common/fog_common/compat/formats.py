@@ -10,7 +10,7 @@ Where each format is marked and converted:
 - results (`foglearn_format`): fog_learning/serving/results/result_file.py
 - records of the registry: fog_coordinator/registry/version_records.py
 - numbered on their own, from 1: loops (fog_coordinator/state/retraining.py), captured rows (fog_agent/shared/capture_store.py), the
-  reference for drift (fog_agent/worker/monitor/drift_tracker.py), and a job's copy of those rows (fog_learning/training/captured.py)
+  reference for drift (fog_agent/worker/monitor/drift_references.py), and a job's copy of those rows (fog_learning/training/captured.py)
 - backups (`format` in backup.json, numbered on their own): fog_coordinator/shell/backup.py
 """
 

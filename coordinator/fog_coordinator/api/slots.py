@@ -20,7 +20,7 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import Entry
 from fog_learning.core.class_counts import LARGEST
 from fog_learning.core.evaluation_sums import OWN, credible
-from fog_learning.protocols.rounds.adaptation import adapted_name
+from fog_learning.protocols.rounds.adapted_metrics import adapted_name
 from fog_learning.protocols.rounds.result_origin import one_peer, parts_of
 
 

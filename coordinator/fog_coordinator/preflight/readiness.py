@@ -16,7 +16,7 @@ from fog_coordinator.state.nodes.node_table import Registry
 from fog_coordinator.state.problem_texts import mistakes
 from fog_coordinator.state.timeouts import Rules
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.rounds.quorum import needed
+from fog_learning.protocols.rounds.quorum_and_deadline import needed
 
 Lack = Literal[
     "absent",  # the node was never seen, is offline or drains

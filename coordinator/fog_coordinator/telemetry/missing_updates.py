@@ -16,7 +16,7 @@ from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.state.jobs.job import WorkerEnds
 from fog_coordinator.state.jobs.job_table import Entry
 from fog_coordinator.state.problem_texts import cut, grouped
-from fog_learning.protocols.rounds.quorum import needed
+from fog_learning.protocols.rounds.quorum_and_deadline import needed
 
 CRASH_LOOP: Final = 2
 """Ends of a node's workers, without lasting work between, from which on they are no accident."""

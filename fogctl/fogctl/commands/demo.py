@@ -67,7 +67,7 @@ def demo(
     from fog_agent.shared.config import text_path
     from fog_learning.core.registry import method_of
     from fog_learning.validation.job_reader import job_from
-    from fogctl.show.written import written_lines
+    from fogctl.show.result_files import written_lines
     from foglearn.jobfile import refuse_registered, without_labels
     from foglearn.result import check_folder, fetch
 

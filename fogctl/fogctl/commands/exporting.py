@@ -23,7 +23,7 @@ from fogctl.commands.jobs import AtMost
 from fogctl.commands.key import KeyOption
 from fogctl.completion import model_names
 from fogctl.jobfile import SetOption, job_and_warnings
-from fogctl.mended_learner import mended_learner
+from fogctl.learner_override import mended_learner
 from fogctl.serving_job import with_selection
 from fogctl.session import Session
 from fogctl.show.output import write_note

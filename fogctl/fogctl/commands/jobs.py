@@ -208,7 +208,7 @@ def result(
 ) -> None:
     """Download the weights and metrics of an ended job."""
     from fogctl.show.classes import class_lines
-    from fogctl.show.written import written_lines
+    from fogctl.show.result_files import written_lines
     from foglearn.result import fetch
 
     with session.client() as client:

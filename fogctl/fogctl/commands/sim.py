@@ -193,7 +193,7 @@ def _simulate(
     """Run the job, and write its result to `out`. show: gets the fraction done and texts about it. Errors as of `foglearn.simulate`."""
     from fog_coordinator.state.jobs.job_warnings import warning_lines
     from fogctl.show.contributions import contribution_lines
-    from fogctl.show.written import written_lines
+    from fogctl.show.result_files import written_lines
     from foglearn.result import write_result
     from foglearn.simulation import run_simulation, simulated_results
 

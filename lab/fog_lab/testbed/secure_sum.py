@@ -18,7 +18,7 @@ from fog_learning.core.backend import OpResult
 from fog_learning.job.privacy import SecureAggregation
 from fog_learning.job.sections import Stragglers
 from fog_learning.privacy.secrets import NodeSecrets
-from fog_learning.protocols.rounds.quorum import Closing
+from fog_learning.protocols.rounds.quorum_and_deadline import Closing
 from fog_learning.protocols.secure.channel import Abandoned, Broken, Opened, SecureClientChannel, SecureServerChannel
 from fog_learning.protocols.secure.descriptor import OPS
 from fog_learning.protocols.secure.messages import Metrics, OwnUpdate

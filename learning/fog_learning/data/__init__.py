@@ -7,11 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING
 
+from fog_common.compat.deprecation import old_names
 from fog_learning.data.base import Columns, DataError, Dataset, NoData
-from fog_learning.data.partition import partition
+from fog_learning.data.partition import check_partition, partition
 
-__all__ = ["Columns", "DataError", "Dataset", "NoData", "partition", "places"]
+__all__ = ["Columns", "DataError", "Dataset", "NoData", "check_partition", "partition", "places"]
 
 
 def places(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> list[Path]:
@@ -19,3 +21,7 @@ def places(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> list[
     if name in paths:
         return [Path(paths[name]).expanduser()]
     return [Path(env["FOGLEARN_DATA"]).expanduser() / name] if env.get("FOGLEARN_DATA") else []
+
+
+if not TYPE_CHECKING:
+    __getattr__ = old_names(__name__)

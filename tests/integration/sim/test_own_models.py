@@ -22,8 +22,8 @@ from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
+from fogctl.show.result_files import written_lines
 from fogctl.show.watch import summary
-from fogctl.show.written import written_lines
 from foglearn.result import write_result
 from support.loners import STEPS, Loner, loners, spec  # noqa: F401
 

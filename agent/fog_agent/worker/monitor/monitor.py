@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from fog_agent.shared.captured_rows import Feedback
 from fog_agent.shared.pipe_frames import WorkerSetup
-from fog_agent.worker.monitor.drift_tracker import DriftWatch
+from fog_agent.worker.monitor.drift_references import DriftWatch
 from fog_agent.worker.monitor.feedback import feedback_refusal, parse_feedback
 from fog_agent.worker.monitor.label_comparison import LabelComparison
 from fog_agent.worker.monitor.sampling import AnsweredRows, Sampler

@@ -12,7 +12,7 @@ from msgspec import Struct
 from fog_lab.papers.backend import open_ops
 from fog_lab.papers.stage import Stage, star
 from fog_learning.core.backend import OpResult
-from fog_learning.protocols.rounds.adaptation import adapted_name
+from fog_learning.protocols.rounds.adapted_metrics import adapted_name
 from fog_learning.training.backends.torch import TorchBackend
 
 STEPS: Final = (0, 1, 5, 20)

@@ -12,7 +12,7 @@ from fog_common.wire.data.inputs import InputColumn
 from fog_common.wire.serving.deployment import ServedColumn
 from fog_learning.data.requests.served_columns import cells
 from fog_learning.data.tables.encoding import encoded
-from fog_learning.data.tables.reader.spelling import BOOLEANS, is_missing
+from fog_learning.data.tables.reader.field_values import BOOLEANS, is_missing
 from fog_learning.data.tables.reader.table import Column
 from fog_learning.data.tables.reader.times import seconds
 

@@ -24,7 +24,7 @@ from fog_learning.data.labels import Labels, word
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS, Choice, all_places, choose, listed, named_places
 from fog_learning.data.tables.files import table_files
 from fog_learning.data.tables.reader import Column, Table, TableFiles, open_table
-from fog_learning.data.tables.reader.spelling import MARKS
+from fog_learning.data.tables.reader.field_values import MARKS
 from fog_learning.data.train_test import LabelledRows, assembled
 from fog_learning.job.table_format import TableFormat
 

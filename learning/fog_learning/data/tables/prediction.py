@@ -17,7 +17,7 @@ from fog_learning.data.tables.column_roles import LABEL_COLUMNS, Choice, all_pla
 from fog_learning.data.tables.dataset import check_column, opened, texts_of
 from fog_learning.data.tables.encoding import encoded
 from fog_learning.data.tables.reader import Column, Table, TableFiles
-from fog_learning.data.tables.reader.spelling import is_missing_word
+from fog_learning.data.tables.reader.field_values import is_missing_word
 
 Array = np.ndarray[Any, Any]
 

@@ -31,8 +31,8 @@ from fog_common.wire.control.slots import Slots
 from fog_learning.compression.messages import Stamp
 from fog_learning.methods.fog.aggregator_channel import PLAIN_AGGREGATOR, AggregatorChannel, CompressedAggregatorChannel, HeadResidual
 from fog_learning.methods.fog.plan import Blocks, Plan
-from fog_learning.protocols.rounds.alarm import Alarm
 from fog_learning.protocols.rounds.local_steps import TRAINING_S
+from fog_learning.protocols.rounds.timers import Alarm
 from fog_learning.protocols.tree.compressed import CompressedMemberChannel
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_learning.protocols.tree.head import ClusterHead

@@ -75,7 +75,7 @@ from fog_learning.protocols.rounds import first_weights
 from fog_learning.protocols.rounds.contributions import Valuation
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.local_steps import StepChooser
-from fog_learning.protocols.rounds.quorum import Closing
+from fog_learning.protocols.rounds.quorum_and_deadline import Closing
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.secure.channel import SecureClientChannel, SecureServerChannel

@@ -39,12 +39,12 @@ from fog_learning.core.round_settings import START_LOSS
 from fog_learning.methods.fog.plan import Blocks, Plan
 from fog_learning.methods.fog.root_channel import PLAIN_ROOT, CompressedRootChannel, RootChannel, Senders
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
-from fog_learning.protocols.rounds.alarm import Alarm
 from fog_learning.protocols.rounds.contributions import Valuation
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
 from fog_learning.protocols.rounds.hooks import RoundHooks
 from fog_learning.protocols.rounds.local_steps import TRAINING_S, StepChooser
 from fog_learning.protocols.rounds.sampling import ClientSampler
+from fog_learning.protocols.rounds.timers import Alarm
 from fog_learning.protocols.rounds.train_metrics import measure_loss
 from fog_learning.protocols.tree.evaluation import Evaluate
 from fog_learning.protocols.tree.head import ClusterHead

@@ -36,11 +36,11 @@ from fog_learning.protocols.offload.movement.messages import Flows, RowParcel, U
 from fog_learning.protocols.offload.movement.row_queue import RowQueue
 from fog_learning.protocols.offload.sharing.messages import SharedSet
 from fog_learning.protocols.offload.sharing.sharer import SampleSharer
-from fog_learning.protocols.rounds.alarm import Alarm
 from fog_learning.protocols.rounds.first_weights import gives_first_weights
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.local_steps import asked_steps, timed
 from fog_learning.protocols.rounds.sampling import gained, reported
+from fog_learning.protocols.rounds.timers import Alarm
 from fog_learning.protocols.tree.channel import PLAIN_MEMBER, MemberChannel
 from fog_learning.protocols.tree.compressed import CompressedMemberChannel
 from fog_learning.protocols.tree.evaluation import EvaluationSums

@@ -35,9 +35,9 @@ from fog_common.wire.control.slots import Slots
 from fog_learning.core.op import FINAL
 from fog_learning.methods.gossip.messages import AskModel, Cut, Halted, Here, InRange, Instance, Model, Plan, Report, Silent, Told
 from fog_learning.protocols.evaluator.remote import ModelRated, RateModel
-from fog_learning.protocols.rounds.alarm import Alarm
 from fog_learning.protocols.rounds.learner_state import LearnerState
 from fog_learning.protocols.rounds.strikes import MOST_EXAMPLES
+from fog_learning.protocols.rounds.timers import Alarm
 from fog_learning.protocols.rounds.train_metrics import measure_loss, train_metrics
 from fog_learning.protocols.tree.consensus_member import Epoch, Mixing, Share
 from fog_learning.protocols.tree.graphs import Graph, in_contact, make_graph, metropolis, over_sites, without

@@ -21,7 +21,7 @@ from fog_learning.core.op import FINAL
 from fog_learning.core.round_log import Ledger
 from fog_learning.job.sections import Adaptation, JobFile
 from fog_learning.protocols.buffered.messages import SERVER, EvaluationAnswer, EvaluationCall
-from fog_learning.protocols.rounds.adaptation import adapted_name, adapted_numbers, adapting
+from fog_learning.protocols.rounds.adapted_metrics import adapted_name, adapted_numbers, adapting
 from fog_learning.protocols.star.trainer import AVERAGING, TrainerOps
 
 MOST_OPEN: Final = 8

@@ -53,7 +53,7 @@ from fog_learning.protocols.buffered.messages import (
 from fog_learning.protocols.buffered.sampling import TurnSampler
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
-from fog_learning.protocols.rounds.quorum import stale_weight
+from fog_learning.protocols.rounds.quorum_and_deadline import stale_weight
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.rounds.train_metrics import mean_metrics, measure_loss
 from fog_learning.protocols.star.messages import branch_of

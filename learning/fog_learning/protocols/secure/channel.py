@@ -16,7 +16,7 @@ from msgspec import UNSET, Struct, UnsetType, field
 from fog_common.runtime.machine import Command, Delivered, Event, Failed, Handle, Measure, OpNumbers, Ran, Ref, Run, RunOn, Save, Send, Waiting
 from fog_learning.job.privacy import SMALLEST_GROUP
 from fog_learning.job.sections import JobFile
-from fog_learning.protocols.rounds.quorum import Closing
+from fog_learning.protocols.rounds.quorum_and_deadline import Closing
 from fog_learning.protocols.secure.messages import (
     Answer,
     Attempt,

@@ -40,12 +40,12 @@ from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.sections import Adaptation, Stragglers
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
-from fog_learning.protocols.rounds.adaptation import adapted_numbers
+from fog_learning.protocols.rounds.adapted_metrics import adapted_numbers
 from fog_learning.protocols.rounds.contributions import Valuation
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights
 from fog_learning.protocols.rounds.hooks import RoundHooks
 from fog_learning.protocols.rounds.local_steps import StepChooser, pace_numbers
-from fog_learning.protocols.rounds.quorum import Closing, stale_weight
+from fog_learning.protocols.rounds.quorum_and_deadline import Closing, stale_weight
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.rounds.train_metrics import mean_metrics, measure_loss
 from fog_learning.protocols.secure.channel import TOO_FEW, Abandoned, Broken, Opened

@@ -37,7 +37,7 @@ from fog_learning.core.op import CONSUME, FINAL
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import Adaptation
 from fog_learning.protocols.offload.sharing.sharer import SampleSharer
-from fog_learning.protocols.rounds.adaptation import adapted_name, adapting
+from fog_learning.protocols.rounds.adapted_metrics import adapted_name, adapting
 from fog_learning.protocols.rounds.first_weights import gives_first_weights
 from fog_learning.protocols.rounds.local_steps import asked_steps, timed
 from fog_learning.protocols.rounds.sampling import gained, reported

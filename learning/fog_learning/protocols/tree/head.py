@@ -17,7 +17,7 @@ from fog_common.runtime.machine import Blob, Command, Event, Failed, Handle, Joi
 from fog_common.wire.control.slots import Slots
 from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.job.privacy import SMALLEST_GROUP
-from fog_learning.protocols.rounds.quorum import Closing
+from fog_learning.protocols.rounds.quorum_and_deadline import Closing
 from fog_learning.protocols.rounds.slow_members import Resting
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.secure.channel import TOO_FEW, Abandoned, Broken, Opened, SecureServerChannel

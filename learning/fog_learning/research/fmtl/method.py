@@ -34,7 +34,7 @@ from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.ineffective_keys import refuse_idle
 from fog_learning.job.sections import Evaluation, JobFile
 from fog_learning.models import ModelSpec
-from fog_learning.protocols.rounds.quorum import Closing
+from fog_learning.protocols.rounds.quorum_and_deadline import Closing
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.star.messages import NoUpdate, RoundCall, Update

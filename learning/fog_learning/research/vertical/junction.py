@@ -65,8 +65,8 @@ from fog_common.wire.control.slots import Slots
 from fog_learning.core.evaluation_sums import rated_numbers
 from fog_learning.core.round_log import Ledger
 from fog_learning.core.source_contributions import worth
-from fog_learning.protocols.rounds.alarm import Alarm
 from fog_learning.protocols.rounds.step_sums import Sums
+from fog_learning.protocols.rounds.timers import Alarm
 from fog_learning.research.vertical.members import GRAPH, OPT, WEIGHTS
 from fog_learning.research.vertical.messages import AtLabel, Backward, Begin, Forward, MeanBranch, Parameters, Return, StepTrouble
 from fog_learning.research.vertical.step_schedule import Pace

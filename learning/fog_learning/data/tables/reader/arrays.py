@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import numpy as np
 import pyarrow as pa
 from pyarrow import compute
 
+from fog_learning.data.tables.reader.field_values import MARKS_AMONG_VALUES
 from fog_learning.data.tables.reader.source import Arrow
-from fog_learning.data.tables.reader.spelling import MARKS_AMONG_VALUES
-from fog_learning.data.tables.reader.table import Array
+
+if TYPE_CHECKING:
+    from fog_learning.data.tables.reader.table import Array
 
 ARROW_MARKS: Final = sorted({spelt for mark in MARKS_AMONG_VALUES for spelt in (mark, mark.upper(), mark.title())})
 """Arrow compares the marks of missing values letter by letter."""

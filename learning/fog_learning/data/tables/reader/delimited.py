@@ -21,9 +21,9 @@ from pyarrow import csv as arrow_csv
 from fog_learning.data.errors import DataError, Unclear
 from fog_learning.data.tables.reader import source
 from fog_learning.data.tables.reader.arrays import ARROW_MARKS, strings
-from fog_learning.data.tables.reader.layout import Row, filled, find_layout, is_comment, usual_width
+from fog_learning.data.tables.reader.field_values import is_missing, is_number, is_value
+from fog_learning.data.tables.reader.header_detection import Row, filled, find_layout, is_comment, usual_width
 from fog_learning.data.tables.reader.source import Batch, Findings, Source
-from fog_learning.data.tables.reader.spelling import is_missing, is_number, is_value
 from fog_learning.data.tables.reader.text import blocks
 from fog_learning.job.table_format import TableFormat
 

@@ -10,7 +10,7 @@ from typing import Final
 from fog_common.wire.data.inputs import ColumnKind
 from fog_learning.data.errors import UNREADABLE, DataError
 from fog_learning.data.tables.reader import source
-from fog_learning.data.tables.reader.layout import Empty
+from fog_learning.data.tables.reader.header_detection import Empty
 from fog_learning.data.tables.reader.source import Source
 from fog_learning.data.tables.reader.table import Table
 from fog_learning.job.table_format import TableFormat

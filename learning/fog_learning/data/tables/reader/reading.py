@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Collection, Mapping, Sequence
 from itertools import accumulate
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -13,8 +14,11 @@ from fog_learning.data.errors import DataError, Unclear
 from fog_learning.data.tables.reader import typed
 from fog_learning.data.tables.reader.arrays import plain_numbers
 from fog_learning.data.tables.reader.source import Arrow, Findings, Source
-from fog_learning.data.tables.reader.table import Array, Column, Table
+from fog_learning.data.tables.reader.table import Column, Table
 from fog_learning.job.table_format import TableFormat
+
+if TYPE_CHECKING:
+    from fog_learning.data.tables.reader.table import Array
 
 
 class _Part:

@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import Any, Final
 
 import pyarrow as pa
-from pyarrow import compute, parquet
+from pyarrow import compute
 
 from fog_learning.data.errors import DataError, Unclear
 from fog_learning.data.tables.reader import source
 from fog_learning.data.tables.reader.arrays import strings
-from fog_learning.data.tables.reader.layout import Empty, Row, find_layout
+from fog_learning.data.tables.reader.field_values import shown_decimals
+from fog_learning.data.tables.reader.header_detection import Empty, Row, find_layout
 from fog_learning.data.tables.reader.source import Arrow, Batch, Findings, Source
-from fog_learning.data.tables.reader.spelling import shown_decimals
 from fog_learning.data.tables.reader.text import blocks
 from fog_learning.job.table_format import TableFormat
 
@@ -49,6 +49,8 @@ class Parquet(Source):
 
     @contextmanager
     def _opened(self) -> Iterator[Any]:
+        from pyarrow import parquet
+
         try:
             with parquet.ParquetFile(self.file) as opened:
                 yield opened

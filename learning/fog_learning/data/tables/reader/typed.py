@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from unicodedata import normalize
 
 import numpy as np
@@ -13,11 +13,14 @@ import pyarrow as pa
 
 from fog_common.wire.data.inputs import ColumnKind
 from fog_learning.data.tables.reader.arrays import cast_present, values_of
+from fog_learning.data.tables.reader.field_values import BOOLEANS, has_unit, is_missing, is_missing_word, is_number, number, shown_decimals
 from fog_learning.data.tables.reader.source import Arrow
-from fog_learning.data.tables.reader.spelling import BOOLEANS, has_unit, is_missing, is_missing_word, is_number, number, shown_decimals
-from fog_learning.data.tables.reader.table import Array, Column
+from fog_learning.data.tables.reader.table import Column
 from fog_learning.data.tables.reader.times import is_time, seconds, seconds_as
 from fog_learning.job.table_format import TableFormat
+
+if TYPE_CHECKING:
+    from fog_learning.data.tables.reader.table import Array
 
 _REMEDY: Final = "correct or remove the row, or leave the column out with data.ignore"
 DECIMAL_COMMA: Final = "the decimal mark is a comma"

@@ -16,7 +16,7 @@ from fog_agent.commands import check, install
 from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.shared.config import AgentConfig, load_config
 from fog_agent.shared.http_config import HttpConfig
-from fog_agent.worker.http.frontend import HttpFrontend
+from fog_agent.worker.http.startup import HttpFrontend
 from fog_common.config import parse
 from fog_common.errors import ConfigError
 from fog_common.system import systemd_units

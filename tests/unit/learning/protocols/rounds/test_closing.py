@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fog_learning.job.sections import Stragglers
-from fog_learning.protocols.rounds.quorum import RECENT, Closing, deadline, ends_at, needed, stale_weight
+from fog_learning.protocols.rounds.quorum_and_deadline import RECENT, Closing, deadline, ends_at, needed, stale_weight
 
 
 @pytest.mark.parametrize(

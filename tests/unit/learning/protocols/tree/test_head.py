@@ -7,7 +7,7 @@ from fog_common.wire.control.slots import Slots
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.sections import Stragglers
 from fog_learning.methods.fog.plan import Plan
-from fog_learning.protocols.rounds.quorum import Closing
+from fog_learning.protocols.rounds.quorum_and_deadline import Closing
 from fog_learning.protocols.rounds.strikes import Strikes
 from fog_learning.protocols.tree.consensus_head import Agreement
 from fog_learning.protocols.tree.head import Awaited, ClusterHead

@@ -11,7 +11,7 @@ from unicodedata import normalize
 
 from fog_learning.data.errors import DataError
 from fog_learning.data.tables.reader import source
-from fog_learning.data.tables.reader.spelling import is_missing, is_number, is_value, shown_decimals
+from fog_learning.data.tables.reader.field_values import is_missing, is_number, is_value, shown_decimals
 from fog_learning.job.table_format import TableFormat
 
 _USUAL_NAMES: Final = frozenset({"label", "class", "target", "y"})
