@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from fog_common import config
+from fog_common.config.reader import MAX_BYTES, MAX_DEPTH
 from fog_common.errors import ConfigError
 from fog_learning.job.sections import Nodes, job_spec
 from fog_learning.validation.job_reader import job_in
@@ -66,12 +67,12 @@ def _callers_level() -> int:
 
 def plain(value: Any, path: config.Path) -> Any:
     """Copy a value into the types that a YAML file can hold. Paths become text, and numpy's numbers become Python's."""
-    if len(path) > config.MAX_DEPTH:
-        raise ConfigError(f"{config.dotted(path[:2])}: nested deeper than {config.MAX_DEPTH} levels")
+    if len(path) > MAX_DEPTH:
+        raise ConfigError(f"{config.dotted(path[:2])}: nested deeper than {MAX_DEPTH} levels")
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
     elif hasattr(value, "tolist"):
-        if math.prod(getattr(value, "shape", ())) > config.MAX_BYTES:
+        if math.prod(getattr(value, "shape", ())) > MAX_BYTES:
             raise ConfigError(f"{config.dotted(path)}: too large for a job; give the nodes a data set, or push weights to the registry")
         value = value.tolist()
     if isinstance(value, Mapping):

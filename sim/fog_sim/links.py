@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, Literal
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import old_names
+from fog_common.compat.deprecation import keep_old_names
 from fog_common.config import load
 from fog_common.energy.hardware import LTE, BoardName, Radio, RadioName, radio_of
 from fog_common.errors import ConfigError
@@ -265,5 +265,4 @@ def fleet(name: str) -> Fleet:
     raise ConfigError(f"links {name!r}: neither a preset ({', '.join(PRESETS)}) nor a file")
 
 
-if not TYPE_CHECKING:
-    __getattr__ = old_names(__name__)
+keep_old_names(__name__)

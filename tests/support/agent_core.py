@@ -7,14 +7,7 @@ from typing import Any
 from fog_agent.daemon.core import AgentCore
 from fog_agent.daemon.effects import Say, Speak
 from fog_agent.daemon.supervisor import AgentLimits
-from fog_common.wire.control.messages import (
-    Desired,
-    DesiredJob,
-    Heartbeat,
-    Placement,
-    Profile,
-    WorkerState,
-)
+from fog_common.wire.control.messages import Desired, DesiredJob, Heartbeat, Placement, Profile, WorkerState
 
 COORDINATOR = "coordinator"
 PROFILE = Profile(tier="edge", site="home")

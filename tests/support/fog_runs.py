@@ -7,15 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import (
-    Command,
-    Event,
-    Finish,
-    Measure,
-    Peer,
-    Run,
-    Save,
-)
+from fog_common.runtime.machine import Command, Event, Finish, Measure, Peer, Run, Save
 from fog_common.wire.facts import NodeLink
 from fog_learning.job.sections import JobFile, Stragglers, Train
 from fog_sim.standins.shares_ops import OPS, SLOTS, examples, gain, shares

@@ -18,6 +18,7 @@ from fog_agent.commands.enrolment import Asking, check_valid, one_time_broker
 from fog_agent.shared.config import AgentConfig
 from fog_common import config
 from fog_common.config.editing import keys_in, replaced
+from fog_common.config.reader import MAX_BYTES
 from fog_common.errors import ConfigError, Refused
 from fog_common.identity.enrolment_token import Invitation
 from fog_common.identity.keys import PrivateKey, certificate_text, key_text, new_key, read_key
@@ -67,7 +68,7 @@ def join(invitation: Invitation, path: Path, keep_broker: bool = False, prefix: 
 def _present_text(path: Path) -> str:
     with _files(path):
         try:
-            return re.sub(r"\r\n?", "\n", config.decoded(read_at_most(path, config.MAX_BYTES), str(path)))
+            return re.sub(r"\r\n?", "\n", config.decoded(read_at_most(path, MAX_BYTES), str(path)))
         except FileNotFoundError:
             return ""
 

@@ -3,9 +3,6 @@
 Read `core.py` first, which decides. `service.py` runs it live.
 """
 
-from typing import TYPE_CHECKING
+from fog_common.compat.deprecation import keep_old_names
 
-from fog_common.compat.deprecation import old_names
-
-if not TYPE_CHECKING:
-    __getattr__ = old_names(__name__)
+keep_old_names(__name__)

@@ -1,8 +1,5 @@
 """The worker process, which runs the tasks of one job on one node. Read `core.py` first, which decides. `threads.py` runs it live."""
 
-from typing import TYPE_CHECKING
+from fog_common.compat.deprecation import keep_old_names
 
-from fog_common.compat.deprecation import old_names
-
-if not TYPE_CHECKING:
-    __getattr__ = old_names(__name__)
+keep_old_names(__name__)

@@ -47,7 +47,7 @@ from fog_agent.worker.personalised_model import keep, write_model
 from fog_agent.worker.request_errors import HttpError
 from fog_common.bus.base import Bus, BusEvent, Connected, Denied, Disconnected, LinkStats, OnEvent, Received
 from fog_common.bus.mqtt import MqttBus
-from fog_common.compat.deprecation import old_names
+from fog_common.compat.deprecation import keep_old_names
 from fog_common.disclosure import named_problem_of, problem_of
 from fog_common.energy.model import Parts
 from fog_common.errors import FogError, OpError, TooLarge
@@ -96,7 +96,7 @@ def measured_speed(setup: WorkerSetup, backend: Backend, folder: Path, connect: 
 
 
 log = logging.getLogger(__name__)
-__getattr__ = old_names(__name__)
+keep_old_names(__name__)
 
 MEMORY_S: Final = 1.0
 """Seconds between two reads of the resident memory: reports of short rounds are frequent, and the read is their most expensive part."""

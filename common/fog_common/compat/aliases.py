@@ -572,7 +572,7 @@ BECAME_PACKAGES: Final[dict[str, str]] = {
     "fog_learning.training.process": "fog_learning.training.process.parent",
     "fog_learning.training.torch_learner": "fog_learning.training.torch_learner.learner",
 }
-"""A module whose name is now that of a package -> the module that has its names. The package needs `deprecation.old_names`."""
+"""A module whose name is now that of a package -> the module that has its names. The package needs `deprecation.keep_old_names`."""
 
 NAMES: Final[dict[str, str | Kept | Gone]] = {
     **_moved("fog_agent.http.columns", "fog_agent.shared.captured_rows", "ID_CHARS short_id"),
@@ -721,7 +721,7 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
     "fogctl.verbs.infer.ask_served": "fogctl.prediction.served_answers.ask_served",
     **_moved("fogctl.verbs.serving", "fogctl.serving_job", "SELECTORS with_selection"),
 }
-"""A name that was renamed, or is not in the module that MODULES gives -> where it is. A module that still exists needs `deprecation.old_names`."""
+"""A name that was renamed, or is not in the module that MODULES gives -> where it is. A module that still exists needs `deprecation.keep_old_names`."""
 
 
 def _amount(value: Any) -> float:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from types import CodeType, ModuleType
@@ -36,8 +36,8 @@ def install() -> None:
         sys.meta_path.append(_Finder())
 
 
-def old_names(module: str) -> Callable[[str], Any]:
-    """Return the `__getattr__` for a module that still exists and has lost names."""
+def keep_old_names(module: str) -> None:
+    """Let a module that still exists give the names that it has lost. Type checkers do not see this, so they report each use."""
 
     def find(name: str) -> Any:
         folders = vars(sys.modules[module]).get("__path__")
@@ -45,7 +45,7 @@ def old_names(module: str) -> Callable[[str], Any]:
             raise _unknown(module, name)
         return _old_name(module, name)
 
-    return find
+    vars(sys.modules[module])["__getattr__"] = find
 
 
 def _unknown(module: str, name: str) -> AttributeError:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from operator import add
-from typing import TYPE_CHECKING, Annotated, Final, Literal
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 from msgspec.structs import astuple
 
-from fog_common.compat.deprecation import old_names
+from fog_common.compat.deprecation import keep_old_names
 from fog_common.energy.hardware import Board, BoardName, Radio, RadioName, board_of, radio_of
 
 Positive = Annotated[float, Meta(ge=0)]
@@ -108,5 +108,4 @@ def carbon_g(joules: float, gco2_per_kwh: float | None) -> float | None:
     return None if gco2_per_kwh is None else joules / JOULES_PER_KWH * gco2_per_kwh
 
 
-if not TYPE_CHECKING:
-    __getattr__ = old_names(__name__)
+keep_old_names(__name__)

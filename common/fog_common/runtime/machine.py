@@ -35,18 +35,7 @@ from fog_common.wire.control.task_progress import RoundRecord as RoundRecord  # 
 from fog_common.wire.control.task_progress import Waiting as Waiting  # noqa: PLC0414
 from fog_common.wire.facts import NodeLink
 from fog_common.wire.serving.deployment import ServingState
-from fog_common.wire.types import (
-    FEW,
-    Amount,
-    AnyFloat,
-    Digest,
-    Finite,
-    Integer,
-    Label,
-    Text,
-    Whole,
-    Word,
-)
+from fog_common.wire.types import FEW, Amount, AnyFloat, Digest, Finite, Integer, Label, Text, Whole, Word
 
 WHOLE: Final = 4
 """Messages with `keep` that a spool holds of a type that fades."""

@@ -28,17 +28,7 @@ from fog_common.transfer import frames
 from fog_common.transfer.blobs import Blobs, Purpose, Space
 from fog_common.transfer.frame_sizes import LinkRates
 from fog_common.transfer.frames import Ack, Offer, Payload
-from fog_common.transfer.messages import (
-    LEAST_CHUNK,
-    STALE_VIEW,
-    Address,
-    Content,
-    Letter,
-    Output,
-    PublishFrame,
-    Transfer,
-    TransferLimits,
-)
+from fog_common.transfer.messages import LEAST_CHUNK, STALE_VIEW, Address, Content, Letter, Output, PublishFrame, Transfer, TransferLimits
 from fog_common.transfer.outbox import no_lag
 from fog_common.transfer.receiver import Receiver
 from fog_common.transfer.sender import Sender

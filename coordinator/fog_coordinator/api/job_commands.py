@@ -9,9 +9,7 @@ import msgspec
 from fog_common.errors import ConfigError, Refused
 from fog_common.sealing.vocabulary import words_of
 from fog_common.wire.api.jobs import JobNow, Submitted
-from fog_common.wire.api.requests import (
-    SubmitJob,
-)
+from fog_common.wire.api.requests import SubmitJob
 from fog_common.wire.api.states import CANCELLED, ENDED, FAILED, FINISHED, PAUSED
 from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.security.privacy import NO_RDP

@@ -11,7 +11,7 @@ import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 from msgspec.structs import asdict, replace
@@ -21,7 +21,7 @@ from fog_common.bus.tls import check_plain_text, tls_context
 from fog_common.cli import error_exit, json_envelope, standard_streams
 from fog_common.cli.extras import require_extra
 from fog_common.cli.help_text import ProgramGroup
-from fog_common.compat.deprecation import old_names
+from fog_common.compat.deprecation import keep_old_names
 from fog_common.compat.version import version
 from fog_common.errors import ConfigError, Refused
 from fog_common.ids import checked_id
@@ -300,8 +300,7 @@ def _run(given: list[str]) -> int:
     return code if isinstance(code, int) else 0
 
 
-if not TYPE_CHECKING:
-    __getattr__ = old_names(__name__)
+keep_old_names(__name__)
 
 if __name__ == "__main__":
     main()

@@ -154,7 +154,7 @@ class CompressedServerChannel(Struct, omit_defaults=True):
             return None
         up, down = section.up_scheme or Scheme(), section.down_scheme or Scheme()
         step, chooser = section.step if up.codec == "sign" else 0.0, SchemeChooser.of(job, local_steps)
-        return cls(up, down, [up], Receipts(_late_rounds(job)), job.seed, step, drawn=is_drawn(job), chooser=chooser)
+        return cls(up, down, [up], Receipts(job.stragglers.max_lateness), job.seed, step, drawn=is_drawn(job), chooser=chooser)
 
     def first(self, tag: Tag, layers: str = "") -> Run:
         return first(tag, layers)
@@ -390,7 +390,7 @@ class CompressedClientChannel(Struct):
         if (section := job.compression) is None:
             return None
         up, down = section.up_scheme or Scheme(), section.down_scheme or Scheme()
-        residual = Residual(section.feedback and up.codec != "sign", _late_rounds(job))
+        residual = Residual(section.feedback and up.codec != "sign", job.stragglers.max_lateness)
         return cls(slot, up, job.seed, Follower(_remembers(up, down)), residual, called_at=0.0 if section.up == "auto" else None)
 
     def hear(self, model: Delivery, receipt: Receipt | RoundReceipt | None, called_at: float | None = None) -> None:
@@ -470,7 +470,3 @@ def _digest(model: Model) -> int:
 
 def _remembers(up: Scheme, down: Scheme) -> bool:
     return "tcs" in (up.codec, down.codec)
-
-
-def _late_rounds(job: JobFile) -> int:
-    return job.stragglers.late_rounds if job.stragglers.late == "accept" else 0

@@ -15,11 +15,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec import UNSET
 
-from fog_common.compat.deprecation import old_names
+from fog_common.compat.deprecation import keep_old_names
 from fog_learning.core.costs.codec_sizes import LOCAL_SHARE, payload_bytes
 from fog_learning.core.costs.demands import value_bytes
 from fog_learning.core.op_table import rows
@@ -59,5 +59,4 @@ def link_bytes(job: JobFile, spec: ModelSpec, updates: int, layers: Sequence[str
     return float(payload_bytes(up, shapes, value_bytes(job))), float(payload_bytes(down, shapes, value_bytes(job)))
 
 
-if not TYPE_CHECKING:
-    __getattr__ = old_names(__name__)
+keep_old_names(__name__)

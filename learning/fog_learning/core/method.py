@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import pairwise
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypeAlias
 
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
@@ -34,6 +34,8 @@ EXPORTS: Final = "exports"
 """See Method.gives_exports."""
 Section = Literal["data", "train", "participation", "rounds", "stragglers", "aggregation", "compression", "evaluation", "adaptation", "topology"]
 """A section of the job file that only some methods read."""
+AnyPlan: TypeAlias = Any
+"""An instance of `Method.plan`. A method's functions only ever get their own type of plan, and may say so in their signatures."""
 OwnKind = Literal["none", "held", "derived"]
 """Whether each slot ends with a model of its own (Machine.own_model). held: its task has it; derived: its task makes it of the job's result."""
 
@@ -75,7 +77,7 @@ class Role(Struct, frozen=True):
     bound: Literal["slot", "free", "tree"]
     """slot: one task on every roster slot's node; free: `count` tasks, each where placement puts it; tree: one task per inner node of the
     job's tree."""
-    count: int | Callable[[JobFile, Struct], int] = 1
+    count: int | Callable[[JobFile, AnyPlan], int] = 1
     """free: number of tasks, from the job and its plan. A single task has the role's name as id, several have name-0, name-1 …"""
     talks_to: tuple[str, ...] = ()
     """Roles to which the role's tasks send; a host refuses what another role says. A task is told of these roles, and of those that send to it."""
@@ -126,25 +128,17 @@ def ledger_of(job: JobFile) -> Ledger:
     return Ledger(job.train.rounds, job.evaluation, judge=judge, more=first.better == "more", metrics=JobMetrics.of(job))
 
 
-def no_joining(job: JobFile, plan: Struct, spec: ModelSpec, slots: int) -> tuple[float, float]:
-    return 0.0, 0.0
-
-
-def whole_model(job: JobFile, plan: Struct, spec: ModelSpec) -> Mapping[str, Shape]:
-    return spec.parameter_shapes()
-
-
 class Segments(Struct, frozen=True):
     """The model is cut into segments, each computed by the tasks of one role."""
 
     key: str
     """Key of the `method` section that names the cut, with dots for a key inside another; `auto`: placement chooses."""
-    cut: Callable[[Struct, tuple[str, ...]], tuple[int, ...]]
+    cut: Callable[[AnyPlan, tuple[str, ...]], tuple[int, ...]]
     """(plan, names of the model's blocks) -> the first block of each segment after the first. ConfigError for an impossible cut."""
-    joining: Callable[[JobFile, Struct, ModelSpec, int], tuple[float, float]] = no_joining
+    joining: Callable[[JobFile, AnyPlan, ModelSpec, int], tuple[float, float]] = lambda job, plan, spec, slots: (0.0, 0.0)
     """(job, plan, model, slots) -> FLOPs of one example's forward pass beyond those of the job's model: (of a slot's blocks, in the mean of the
     slots; of the second segment, which joins their features)."""
-    shapes: Callable[[JobFile, Struct, ModelSpec], Mapping[str, Shape]] = whole_model
+    shapes: Callable[[JobFile, AnyPlan, ModelSpec], Mapping[str, Shape]] = lambda job, plan, spec: spec.parameter_shapes()
     """(job, plan, model) -> shapes of the parameters of all segments together; none if only placement or the nodes know them."""
 
     def is_open(self, job: JobFile) -> bool:
@@ -180,40 +174,8 @@ class ModelFacts(Struct, frozen=True):
         return [f"method.{key} names {', '.join(unknown)}; model {self.name} has {', '.join(self.weighted)}"] if unknown else []
 
 
-def no_check(job: JobFile, plan: Struct) -> None:
-    return None
-
-
-def none_idle(job: JobFile, plan: Struct) -> Iterable[Idle]:
-    return ()
-
-
-def no_problems(model: ModelFacts, plan: Struct) -> list[str]:
-    return []
-
-
-def all_blocks(plan: Struct) -> Sequence[str]:
-    return ()
-
-
-def no_own(plan: Struct) -> OwnKind:
-    return "none"
-
-
-def no_variant(job: JobFile) -> Method | None:
-    return None
-
-
-def not_fixed(job: JobFile, plan: Struct) -> None:
-    return None
-
-
 def no_rounds(job: JobFile, plan: Struct) -> int:
     return 0
-
-
-def train_rounds(job: JobFile, plan: Struct) -> int:
-    return job.train.rounds
 
 
 class Method(Struct, frozen=True):
@@ -232,13 +194,13 @@ class Method(Struct, frozen=True):
     """Rows of all ops that its machines run."""
     root: str
     """Role of the task whose Saves free the spools and whose Finish ends the job: a free role with one task, or a slot role."""
-    build: Callable[[JobFile, Struct, Peer], Machine]
+    build: Callable[[JobFile, AnyPlan, Peer], Machine]
     """(job, plan, the task) -> the machine in its initial state, before Started."""
     sections: tuple[Section, ...] = ()
     """Sections of the job file that its machines or ops read; the reader refuses the others."""
-    shape: Callable[[JobFile, Struct], tuple[Shape, int] | None] = not_fixed
+    shape: Callable[[JobFile, AnyPlan], tuple[Shape, int] | None] = lambda job, plan: None
     """Without the section `data`: (job, plan) -> (input shape, outputs) of the model, which the reader writes into `model`; None: the job says them."""
-    slots: Callable[[JobFile, Struct], int | None] = not_fixed
+    slots: Callable[[JobFile, AnyPlan], int | None] = lambda job, plan: None
     """(job, plan) -> the exact number of slots, which the reader writes into `nodes.count`; None: as the section `nodes` says."""
     rows: tuple[Literal["arrive", "shared", "public"], ...] = ()
     """Keys of the section `data` by which rows move or are public, as far as it heeds them; the reader refuses the others."""
@@ -246,23 +208,23 @@ class Method(Struct, frozen=True):
     """Numbers by which its rounds are judged, the most important first; RATING for the metrics of the job's loss."""
     pairs: str = ""
     """Title of the heat map of `RoundRecord.pairs`, e.g. 'nodes that are alike'; '': its rounds tell none."""
-    check: Callable[[JobFile, Struct], None] = no_check
+    check: Callable[[JobFile, AnyPlan], None] = lambda job, plan: None
     """Raises ConfigError for a job that this method cannot run. Pure, torch-free."""
-    preflight: Callable[[ModelFacts, Struct], list[str]] = no_problems
+    preflight: Callable[[ModelFacts, AnyPlan], list[str]] = lambda model, plan: []
     """(model, plan) -> sentences for a person about a model that this method cannot train. ConfigError counts as one. Pure."""
-    shared: Callable[[Struct], Sequence[str]] = all_blocks
+    shared: Callable[[AnyPlan], Sequence[str]] = lambda plan: ()
     """plan -> the model's blocks that the job's result has, as `shared_blocks` reads them; () = all."""
-    demands: Callable[[JobFile, Struct, ModelSpec, int, int], tuple[Demands, ...]] | None = None
+    demands: Callable[[JobFile, AnyPlan, ModelSpec, int, int], tuple[Demands, ...]] | None = None
     """(job, plan, model, data tasks, test examples) -> ways to run the job, of which placement chooses. None: tasks are placed by tier and memory."""
-    traffic: Callable[[JobFile, Struct, ModelSpec, Sequence[RoundRecord], int | None], Count | None] | None = None
+    traffic: Callable[[JobFile, AnyPlan, ModelSpec, Sequence[RoundRecord], int | None], Count | None] | None = None
     """(job, plan, model, closed rounds, bytes of a stored value or None) -> bytes of these rounds by formula; None if a fact is missing."""
     segments: Segments | None = None
     """None: every task computes the whole model."""
-    rounds: Callable[[JobFile, Struct], int] = train_rounds
+    rounds: Callable[[JobFile, AnyPlan], int] = lambda job, plan: job.train.rounds
     """(job, plan) -> number of rounds of the job."""
     gives_model: bool = True
     """The job's result is a model whose tensors the workers know: one with others is refused. False: it is what the method says."""
-    own: Callable[[Struct], OwnKind] = no_own
+    own: Callable[[AnyPlan], OwnKind] = lambda plan: "none"
     """plan -> whether the nodes' own models go with the result. The root must be a free role that talks to the one slot role. That role
     should not be `stateful`, or the copies of its Saves take models to other nodes that are to stay."""
     own_to: Literal["result", "nodes"] = "result"
@@ -288,11 +250,11 @@ class Method(Struct, frozen=True):
     """Its jobs answer requests with a model of the registry until they are stopped: no rounds, no result, and no task that the others need."""
     registered: bool = False
     """Its jobs work on a model of the registry, whose file their nodes are given. A method that serves need not say so."""
-    variant: Callable[[JobFile], Method | None] = no_variant
+    variant: Callable[[JobFile], Method | None] = lambda job: None
     """job -> the descriptor that holds in place of this one, with other roles, messages or ops, and the same name and plan; None: this one."""
     learners: bool = False
     """It reaches model and rows only through the ops `init`, `train`, `evaluate` and `evaluate_local`, so a job may bring a `learner`."""
-    idle: Callable[[JobFile, Struct], Iterable[Idle]] = none_idle
+    idle: Callable[[JobFile, AnyPlan], Iterable[Idle]] = lambda job, plan: ()
     """(job, plan) -> keys that have no effect in this job, which `check` has passed. A file that has one runs with a warning. Pure."""
     autoencoders: bool = False
     """It trains with `loss: reconstruction`: by the ops for whole models, to one model, whose evaluations pass its Ledger."""

@@ -7,9 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from fog_common.compat.deprecation import old_names
+from fog_common.compat.deprecation import keep_old_names
 from fog_learning.data.base import Columns, DataError, Dataset, NoData
 from fog_learning.data.partition import check_partition, partition
 
@@ -23,5 +22,4 @@ def places(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> list[
     return [Path(env["FOGLEARN_DATA"]).expanduser() / name] if env.get("FOGLEARN_DATA") else []
 
 
-if not TYPE_CHECKING:
-    __getattr__ = old_names(__name__)
+keep_old_names(__name__)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import old_names
+from fog_common.compat.deprecation import keep_old_names
 from fog_common.wire.data.inputs import ExampleSet, Moments, NodeColumn
 from fog_learning.data.base import Dataset
 from fog_learning.data.lazy import blocks
@@ -87,5 +87,4 @@ def _moments(x: Array) -> tuple[tuple[float, ...], tuple[float, ...]]:
     return tuple((mean + origin[:, 0]).tolist()), tuple(m2.tolist())
 
 
-if not TYPE_CHECKING:
-    __getattr__ = old_names(__name__)
+keep_old_names(__name__)

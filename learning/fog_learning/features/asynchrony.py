@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec import UNSET, Struct
+from msgspec import UNSET
 
 from fog_common.errors import ConfigError
 from fog_learning.core.registry import plan_of
@@ -66,16 +66,15 @@ OF_NODES: Final = Feature(
 )
 
 
-def check_asynchronous_star(job: JobFile, plan: Struct) -> None:
+def check_asynchronous_star(job: JobFile, plan: OptimizerSettings) -> None:
     """Check the section `rounds`, for the `Method.check` of a method whose nodes send their updates directly to the buffer."""
     check_step(job, (OF_NODES,))
     check_buffer(job, plan)
 
 
-def check_buffer(job: JobFile, plan: Struct) -> None:
+def check_buffer(job: JobFile, plan: OptimizerSettings) -> None:
     """Check what holds for every buffered server, whether nodes or clusters send it updates."""
     assert job.rounds is not None
-    assert isinstance(plan, OptimizerSettings)
     check_step(job, (FEATURE,))
     check_compression(job)
     check_server_step(job, plan)

@@ -1,8 +1,5 @@
 """The job file as types. Read `sections.py` first. The checks between keys are in `features/`, and `validation/` reads a file."""
 
-from typing import TYPE_CHECKING
+from fog_common.compat.deprecation import keep_old_names
 
-from fog_common.compat.deprecation import old_names
-
-if not TYPE_CHECKING:
-    __getattr__ = old_names(__name__)
+keep_old_names(__name__)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from math import ceil
-from typing import TYPE_CHECKING, Annotated, Final, Literal
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from fog_common.compat.deprecation import old_names
+from fog_common.compat.deprecation import keep_old_names
 
 Rule = Literal["mean", "clipped", "median", "trimmed_mean", "krum", "multi_krum", "each"]
 
@@ -57,5 +57,4 @@ def tolerated(rule: str, byzantine: int, updates: int) -> int | None:
     return f if updates >= 2 * f + SPARE[rule] else None
 
 
-if not TYPE_CHECKING:
-    __getattr__ = old_names(__name__)
+keep_old_names(__name__)

@@ -329,6 +329,11 @@ class Stragglers(Struct, frozen=True, forbid_unknown_fields=True):
     late_rounds: Count = 3
     """With `late: accept`, updates that are more than this many rounds old are dropped. Each node keeps this many more updates on its disk."""
 
+    @property
+    def max_lateness(self) -> int:
+        """Rounds by which an update that counts may be late."""
+        return self.late_rounds if self.late == "accept" else 0
+
 
 class Evaluation(Struct, frozen=True, forbid_unknown_fields=True):
     """Evaluation of the model: by one task (central), by each node with data (federated), or none."""

@@ -4,14 +4,7 @@ from __future__ import annotations
 
 from msgspec import UNSET, Struct, UnsetType
 
-from fog_common.wire.types import (
-    Dims,
-    Names,
-    Text,
-    Texts,
-    Whole,
-    Word,
-)
+from fog_common.wire.types import Dims, Names, Text, Texts, Whole, Word
 
 
 class ClassSet(Struct, frozen=True):

@@ -1,8 +1,5 @@
 """What a node is told to serve, and what it reports of that. Read `deployment.py` first."""
 
-from typing import TYPE_CHECKING
+from fog_common.compat.deprecation import keep_old_names
 
-from fog_common.compat.deprecation import old_names
-
-if not TYPE_CHECKING:
-    __getattr__ = old_names(__name__)
+keep_old_names(__name__)

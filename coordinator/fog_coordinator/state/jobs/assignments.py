@@ -11,16 +11,7 @@ from msgspec import UNSET, Struct, UnsetType
 from fog_common.runtime.machine import Peer
 from fog_common.wire.data.inputs import ClassCounts
 from fog_common.wire.facts import NodeLink
-from fog_common.wire.types import (
-    Finite,
-    IdOrNone,
-    Label,
-    Task,
-    TaskOrNone,
-    Text,
-    Whole,
-    Word,
-)
+from fog_common.wire.types import Finite, IdOrNone, Label, Task, TaskOrNone, Text, Whole, Word
 
 
 class Seating:

@@ -41,7 +41,7 @@ class CodedBook(VectorBook):
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size)
-        self.senders = SenderBooks(self.form, job.stragglers.late_rounds if job.stragglers.late == "accept" else 0)
+        self.senders = SenderBooks(self.form, job.stragglers.max_lateness)
         self.receipts: Receipts | None = None
         """Of the root's newest Save."""
         self._first = digest_of(self.first_arrays())

@@ -6,15 +6,13 @@ The protocol is that of `fog_learning.protocols.star`. The ops take and give as 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import old_names
+from fog_common.compat.deprecation import keep_old_names
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.costs.demands import Demands
-from fog_learning.core.method import OwnKind
 from fog_learning.core.op import Arguments
 from fog_learning.core.op_table import OPS
 from fog_learning.core.round_settings import StarSettings
@@ -56,30 +54,23 @@ TRAIN: Final = replace(
 EVALUATE: Final = replace(OPS["evaluate_local"], name="evaluate_own", function="fog_learning.methods.ditto.ops:evaluate_own")
 
 
-def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
-    assert isinstance(plan, Plan)
+def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     return star.build(job, plan, peer, TrainerOps(TRAIN.name, EVALUATE.name, {"pull": plan.pull, "own_steps": plan.steps_of_own}, keeps=True))
 
 
-def check(job: JobFile, plan: Struct) -> None:
+def check(job: JobFile, plan: Plan) -> None:
     refuse_idle(plan, "method", ("layers",), "each node has a whole personalised model in this method")
     personalised.check(job, plan)
 
 
-def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
-    assert isinstance(plan, Plan)
+def idle(job: JobFile, plan: Plan) -> Iterator[Idle]:
     yield from plan.idle_optimizer_keys()
     if plan.steps_of_own == 1:  # otherwise the personalised model has a use for the momentum
         yield from idle_in_one_step(job, plan.nominal_steps)
 
 
-def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
-    assert isinstance(plan, Plan)
+def demands(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
     return star_demands(job, plan, spec, slots, test_examples, passes=1 + plan.steps_of_own / plan.nominal_steps, keeps=True)
-
-
-def own(plan: Struct) -> OwnKind:
-    return "held"
 
 
 SYNCHRONOUS = replace(
@@ -93,12 +84,11 @@ SYNCHRONOUS = replace(
     check=check,
     idle=idle,
     demands=demands,
-    own=own,
+    own=lambda plan: "held",
     summed=TRAIN.name,
     refuses={"learner": "adds a pull towards the shared model to each gradient of a second model, and a Learner does not show its gradients"},
 ).with_inferred_support()
 METHOD = with_asynchronous(SYNCHRONOUS, TRAIN, EVALUATE)
 
 
-if not TYPE_CHECKING:
-    __getattr__ = old_names(__name__)
+keep_old_names(__name__)

@@ -3,12 +3,9 @@ With the section `rounds` they are those of `fog_learning.protocols.buffered`.""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import old_names
+from fog_common.compat.deprecation import keep_old_names
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
 from fog_learning.core.method import LOSS, RATING, Method, Role
@@ -27,7 +24,7 @@ from fog_learning.protocols.star.traffic import traffic
 from fog_learning.protocols.star.trainer import Trainer
 
 
-def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
+def build(job: JobFile, plan: StarSettings, peer: Peer) -> Machine:
     if peer.role == sharing.ROLE.name:
         return RowKeeper()
     machine = star.build(job, plan, peer)
@@ -36,7 +33,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     return machine
 
 
-def check(job: JobFile, plan: Struct) -> None:
+def check(job: JobFile, plan: StarSettings) -> None:
     check_compression(job)
     star.check(job, plan)
     sharing.check_sharing(job)
@@ -70,5 +67,4 @@ PLAIN = with_asynchronous(SYNCHRONOUS)
 METHOD = replace(PLAIN, variant=lambda job: SECURE if job.privacy.secure else PLAIN.variant(job))
 
 
-if not TYPE_CHECKING:
-    __getattr__ = old_names(__name__)
+keep_old_names(__name__)

@@ -5,7 +5,6 @@ This is the star with `layers` (fog_learning.protocols.star.descriptor), whose b
 
 from __future__ import annotations
 
-from msgspec import Struct
 from msgspec.structs import force_setattr, replace
 
 from fog_common.errors import ConfigError
@@ -30,15 +29,13 @@ class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
         force_setattr(self, "layers", layers)
 
 
-def check(job: JobFile, plan: Struct) -> None:
-    assert isinstance(plan, Plan)
+def check(job: JobFile, plan: Plan) -> None:
     if is_own(job.model) and not plan.head:
         raise ConfigError("method.head: the order of the blocks of a custom module is not known here; name its last one, e.g. head: [classifier]")
     personalised.check(job, plan)
 
 
-def preflight(model: ModelFacts, plan: Struct) -> list[str]:
-    assert isinstance(plan, Plan)
+def preflight(model: ModelFacts, plan: Plan) -> list[str]:
     if shared_blocks(plan.layers, model.weighted):
         return model.misnamed("head", plan.head)
     return [f"method.head is the whole model {model.name} ({', '.join(model.weighted)}), so nodes would share nothing; choose a deeper model"]

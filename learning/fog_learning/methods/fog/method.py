@@ -34,7 +34,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Literal
 
-from msgspec import UNSET, Struct
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
@@ -93,8 +93,7 @@ from fog_learning.protocols.tree.update_intake import Intake
 from fog_learning.strategies.commands import ServerStrategy
 
 
-def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
-    assert isinstance(plan, Plan)
+def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     if peer.role == "planner" and plan.rows is not None:
         return plan.rows.planner(plan.nominal_steps)
     if peer.role == sharing.ROLE.name:
@@ -184,13 +183,11 @@ def _mode(job: JobFile, plan: Plan) -> Literal["vertical", "d2d", "auto"]:
     return "vertical" if plan.mode == "auto" and job.topology == "auto" else plan.mode
 
 
-def planners(job: JobFile, plan: Struct) -> int:
-    assert isinstance(plan, Plan)
+def planners(job: JobFile, plan: Plan) -> int:
     return 0 if plan.rows is None else plan.rows.planners
 
 
-def check(job: JobFile, plan: Struct) -> None:
-    assert isinstance(plan, Plan)
+def check(job: JobFile, plan: Plan) -> None:
     if job.privacy.secure:
         _check_secure(job, plan)
     sharing.check_sharing(job)
@@ -277,8 +274,7 @@ def _check_compression(job: JobFile, plan: Plan) -> None:
         )
 
 
-def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
-    assert isinstance(plan, Plan)
+def idle(job: JobFile, plan: Plan) -> Iterator[Idle]:
     yield from plan.idle_optimizer_keys()
     star = job.given_topology.layers == []
     if star:
@@ -327,8 +323,7 @@ def _check_deep(job: JobFile, plan: Plan) -> None:
         raise ConfigError("method.deep names every block that has weights, so that nothing would be averaged in between; leave one out")
 
 
-def preflight(model: ModelFacts, plan: Struct) -> list[str]:
-    assert isinstance(plan, Plan)
+def preflight(model: ModelFacts, plan: Plan) -> list[str]:
     if problems := model.misnamed("deep", plan.deep):
         return problems
     if plan.deep and not set(model.weighted) - set(plan.deep):

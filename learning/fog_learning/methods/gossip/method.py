@@ -41,8 +41,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from msgspec import Struct
-
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression.descriptor import CODING_COPIES
@@ -106,8 +104,7 @@ def check_copies(job: JobFile, plan: Plan) -> None:
         raise ConfigError("aggregation: clipped measures a neighbour's whole model, which compression does not send; remove one of the two")
 
 
-def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
-    assert isinstance(plan, Plan)
+def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     if peer.role == EVALUATOR:
         return Evaluator()
     if peer.role == "observer":
@@ -117,8 +114,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     return GossipPeer(plan=plan, me=peer.task, slot=peer.slot, seed=job.seed, rounds=job.train.rounds, mixing=mixing, state=state)
 
 
-def check(job: JobFile, plan: Struct) -> None:
-    assert isinstance(plan, Plan)
+def check(job: JobFile, plan: Plan) -> None:
     refuse_rule(job, "the peers of gossip")
     if plan.tracking and (job.train.optimizer != "sgd" or job.train.momentum):
         optimiser = job.train.optimizer if job.train.optimizer != "sgd" else f"momentum {job.train.momentum:g}"
@@ -135,8 +131,7 @@ def check(job: JobFile, plan: Struct) -> None:
     check_copies(job, plan)
 
 
-def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
-    assert isinstance(plan, Plan)
+def idle(job: JobFile, plan: Plan) -> Iterator[Idle]:
     yield from plan.consensus.idle()
     yield from idle_in_one_step(job, plan.local_steps)
     yield Idle("aggregation", ("strikes",), "gossip drops the link to a peer whose share is refused, and excludes no node")

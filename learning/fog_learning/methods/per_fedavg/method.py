@@ -8,12 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, Literal
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Machine, OpNumbers, Peer
 from fog_learning.core.costs.demands import Demands
-from fog_learning.core.method import OwnKind
 from fog_learning.core.op import counted_steps
 from fog_learning.core.op_table import OPS, rows
 from fog_learning.core.round_settings import StarSettings
@@ -52,34 +50,26 @@ TRAIN: Final = replace(
 )
 
 
-def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
-    assert isinstance(plan, Plan)
+def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     numbers: OpNumbers = {"adapt_steps": 1, "adapt_lr": plan.adapt_lr, "form": plan.form, "delta": plan.delta}
     return star.build(job, plan, peer, TrainerOps(TRAIN.name, "evaluate_adapted", numbers, derive="adapt"))
 
 
-def check(job: JobFile, plan: Struct) -> None:
-    assert isinstance(plan, Plan)
+def check(job: JobFile, plan: Plan) -> None:
     refuse_idle(plan, "method", ("layers",), "a node adapts the whole model in this method")
     if plan.form == "first_order":
         refuse_idle(plan, "method", ("delta",), "only form: hessian_free reads it")
     personalised.check(job, plan)
 
 
-def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
-    assert isinstance(plan, Plan)
+def idle(job: JobFile, plan: Plan) -> Iterator[Idle]:
     yield from star.idle(job, plan)
     if plan.form == "first_order":
         yield Idle("method", ("delta",), "only form: hessian_free reads it")
 
 
-def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
-    assert isinstance(plan, Plan)
+def demands(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
     return star_demands(job, plan, spec, slots, test_examples, passes=GRADIENTS[plan.form])
-
-
-def own(plan: Struct) -> OwnKind:
-    return "derived"
 
 
 SYNCHRONOUS = replace(
@@ -93,7 +83,7 @@ SYNCHRONOUS = replace(
     check=check,
     idle=idle,
     demands=demands,
-    own=own,
+    own=lambda plan: "derived",
     summed=TRAIN.name,
     refuses={"learner": "takes each gradient at weights that another gradient has moved, and a Learner does not show its gradients"},
 ).with_inferred_support()

@@ -20,15 +20,7 @@ from fog_learning.methods.serve.backlog import Admitted, Caller, RequestQueue
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.versions import NodeVersions, RunningVersion
 from fog_learning.serving.inference.checks import is_media, request_problem
-from fog_learning.serving.inference.messages import (
-    InferAnswer,
-    InferRefusal,
-    InferReply,
-    InferRequest,
-    InferTensors,
-    RefusalReason,
-    tensor_bytes,
-)
+from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferReply, InferRequest, InferTensors, RefusalReason, tensor_bytes
 from fog_learning.serving.inference.op_table import ShadowResult, ShadowTrial
 from fog_learning.serving.inference.request_sample import AnsweredSample
 

@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from msgspec import Struct
-
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.core.method import Method, Role, no_rounds
@@ -30,8 +28,7 @@ PROBED_AFTER: Final = 5
 """Requests of an entry between two measurements of a link, at least."""
 
 
-def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
-    assert isinstance(plan, Plan)
+def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     if not plan.by_blocks:
         return EntryTask(plan=plan)
     every_s = plan.probe_s if plan.cut == AUTO and _is_timed(job) else 0.0
@@ -44,8 +41,7 @@ def _is_timed(job: JobFile) -> bool:
     return job.placement is None or job.placement.objective not in ("bytes", "energy")  # measuring again would only add to these two
 
 
-def check(job: JobFile, plan: Struct) -> None:
-    assert isinstance(plan, Plan)
+def check(job: JobFile, plan: Plan) -> None:
     plan.check()
     if job.placement is not None and not plan.is_cut:
         raise ConfigError(
@@ -53,8 +49,7 @@ def check(job: JobFile, plan: Struct) -> None:
         )
 
 
-def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
-    assert isinstance(plan, Plan)
+def idle(job: JobFile, plan: Plan) -> Iterator[Idle]:
     if not plan.is_cut:
         yield Idle("method", ("helpers", "fallback", "probe_s", "low_battery"), "each node runs the whole model", "set cut: auto")
     elif plan.cut != AUTO:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import RoundRecord
@@ -27,19 +26,18 @@ def _sampled(job: JobFile, size: int) -> JobFile:
     return replace(job, rounds=None, compression=None, participation=Participation(count=size))
 
 
-def _sizes(job: JobFile, plan: Struct, spec: ModelSpec, size: int) -> tuple[float, tuple[float, float] | None]:
+def _sizes(job: JobFile, plan: StarSettings, spec: ModelSpec, size: int) -> tuple[float, tuple[float, float] | None]:
     """Bytes of the averaged blocks: whole, and (up, down) as compressed changes."""
-    assert isinstance(plan, StarSettings)
     return float(shared_values(spec, plan.layers) * value_bytes(job)), link_bytes(job, spec, size, plan.layers)
 
 
-def _exchange(job: JobFile, plan: Struct, spec: ModelSpec, size: int, slots: int) -> tuple[float, float]:
+def _exchange(job: JobFile, plan: StarSettings, spec: ModelSpec, size: int, slots: int) -> tuple[float, float]:
     """Bytes (up, down) of one update. With compression a trainer gets the changes of all rounds since its last turn, or the model if that is less."""
     whole, coded = _sizes(job, plan, spec, size)
     return (whole, whole) if coded is None else (coded[0], min(whole, slots / size * coded[1]))
 
 
-def _evaluated(job: JobFile, plan: Struct, spec: ModelSpec, size: int) -> float:
+def _evaluated(job: JobFile, plan: StarSettings, spec: ModelSpec, size: int) -> float:
     """Bytes that one trainer gets for one federated evaluation: the model, or the changes since the evaluation before if that is less."""
     whole, coded = _sizes(job, plan, spec, size)
     if job.evaluation.where != "federated":
@@ -47,7 +45,7 @@ def _evaluated(job: JobFile, plan: Struct, spec: ModelSpec, size: int) -> float:
     return whole if coded is None or job.evaluation.every > CHANGES else min(whole, job.evaluation.every * coded[1])
 
 
-def demands(synchronous: Method, job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
+def demands(synchronous: Method, job: JobFile, plan: StarSettings, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
     """The only way to run the job. slots: number of trainers, each of which may have an update at the server."""
     assert job.rounds is not None
     assert synchronous.demands is not None
@@ -72,7 +70,7 @@ def demands(synchronous: Method, job: JobFile, plan: Struct, spec: ModelSpec, sl
     return (replace(way, cycle=cycle, chosen=size, waits_for=1.0, buffered=True, concurrency=concurrency, memory=memory),)
 
 
-def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
+def traffic(job: JobFile, plan: StarSettings, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
     """A model down and a change up for each counted update, and a model for each training that the last round has left running.
 
     A federated evaluation sends a model to each trainer, the first time whole.

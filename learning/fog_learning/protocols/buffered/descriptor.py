@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from msgspec import UNSET, Struct
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Machine, Peer
@@ -98,8 +98,7 @@ def asynchronous(method: Method, *ops: Op) -> Method:
     )
 
 
-def build(synchronous: Method, job: JobFile, plan: Struct, peer: Peer) -> Machine:
-    assert isinstance(plan, StarSettings)
+def build(synchronous: Method, job: JobFile, plan: StarSettings, peer: Peer) -> Machine:
     if peer.role == EVALUATOR:
         return Evaluator()
     layers = ",".join(plan.layers)
@@ -120,9 +119,8 @@ def build(synchronous: Method, job: JobFile, plan: Struct, peer: Peer) -> Machin
     )
 
 
-def server(job: JobFile, plan: Struct, peer: Peer) -> BufferServer:
+def server(job: JobFile, plan: OptimizerSettings, peer: Peer) -> BufferServer:
     assert job.rounds is not None
-    assert isinstance(plan, OptimizerSettings)
     return BufferServer(
         job.rounds,
         ledger_of(job),
@@ -139,7 +137,7 @@ def server(job: JobFile, plan: Struct, peer: Peer) -> BufferServer:
     )
 
 
-def check(synchronous: Method, job: JobFile, plan: Struct) -> None:
+def check(synchronous: Method, job: JobFile, plan: StarSettings) -> None:
     """ConfigError for keys that asynchronous rounds cannot honour."""
     check_asynchronous_star(job, plan)
     synchronous.check(job, plan)

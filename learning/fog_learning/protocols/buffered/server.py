@@ -41,15 +41,7 @@ from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.sections import Asynchrony
 from fog_learning.protocols.buffered.channel import ServerWithChannel
 from fog_learning.protocols.buffered.evaluation import ServerEvaluations
-from fog_learning.protocols.buffered.messages import (
-    MOST_BASES,
-    Base,
-    EvaluationAnswer,
-    EvaluationCall,
-    TurnBehind,
-    TurnTrouble,
-    TurnUpdate,
-)
+from fog_learning.protocols.buffered.messages import MOST_BASES, Base, EvaluationAnswer, EvaluationCall, TurnBehind, TurnTrouble, TurnUpdate
 from fog_learning.protocols.buffered.sampling import TurnSampler
 from fog_learning.protocols.evaluator.remote import RemoteEvaluation, evaluated_remotely
 from fog_learning.protocols.rounds.first_weights import FirstWeightsRequest, asks_first_weights

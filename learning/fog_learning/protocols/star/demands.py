@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec import UNSET, Struct
+from msgspec import UNSET
 
 from fog_learning.compression.descriptor import CODING_COPIES, link_bytes
 from fog_learning.core.costs.demands import (
@@ -38,10 +38,9 @@ def _block_overhead(job: JobFile, spec: ModelSpec) -> float:
 
 
 def demands(
-    job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int, passes: float = 1.0, keeps: bool = False
+    job: JobFile, plan: StarSettings, spec: ModelSpec, slots: int, test_examples: int, passes: float = 1.0, keeps: bool = False
 ) -> tuple[Demands, ...]:
     """The only way to run the job. slots: number of trainers. passes: gradients of a batch per local step. keeps: a trainer has a whole model of its own."""
-    assert isinstance(plan, StarSettings)
     steps, batch, parameters = expected_steps(job, plan.nominal_steps, slots), job.train.batch_size, spec.parameters
     shared = shared_values(spec, plan.layers)
     weights, slots = float(shared * value_bytes(job)), max(1, slots - job.held_out)

@@ -40,7 +40,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from msgspec import UNSET, Struct, UnsetType
+from msgspec import UNSET, UnsetType
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
@@ -89,9 +89,8 @@ OPS: Final = rows(
 )
 
 
-def build(job: JobFile, plan: Struct, peer: Peer, ops: TrainerOps | UnsetType = UNSET) -> Machine:
+def build(job: JobFile, plan: StarSettings, peer: Peer, ops: TrainerOps | UnsetType = UNSET) -> Machine:
     """The machines keep the common settings alone, of whatever type `plan` is. ops: of the trainers, in place of `train` and `evaluate_local`."""
-    assert isinstance(plan, StarSettings)
     plan = StarSettings(**{name: getattr(plan, name) for name in StarSettings.__struct_fields__})
     if peer.role == EVALUATOR:
         return Evaluator()
@@ -126,29 +125,25 @@ def build(job: JobFile, plan: Struct, peer: Peer, ops: TrainerOps | UnsetType = 
     )
 
 
-def check(job: JobFile, plan: Struct) -> None:
-    assert isinstance(plan, StarSettings)
+def check(job: JobFile, plan: StarSettings) -> None:
     if plan.layers and job.evaluation.where == "central":
         raise ConfigError("method.layers gives each node a personalised model: evaluation.where must be federated or none, got central")
     check_server_step(job, plan)
 
 
-def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
+def idle(job: JobFile, plan: StarSettings) -> Iterator[Idle]:
     """For a star whose trainers take no other steps than those of `train`."""
-    assert isinstance(plan, StarSettings)
     yield from plan.idle_optimizer_keys()
     yield from idle_in_one_step(job, plan.nominal_steps)
 
 
-def preflight(model: ModelFacts, plan: Struct) -> list[str]:
-    assert isinstance(plan, StarSettings)
+def preflight(model: ModelFacts, plan: StarSettings) -> list[str]:
     return model.misnamed("layers", plan.layers)
 
 
-def shared(plan: Struct) -> list[str]:
-    assert isinstance(plan, StarSettings)
+def shared(plan: StarSettings) -> list[str]:
     return plan.layers
 
 
-def own(plan: Struct) -> OwnKind:
+def own(plan: StarSettings) -> OwnKind:
     return "held" if shared(plan) else "none"

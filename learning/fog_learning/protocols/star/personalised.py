@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
@@ -19,7 +18,7 @@ from fog_learning.protocols.star.traffic import traffic
 from fog_learning.protocols.star.trainer import Trainer
 
 
-def check(job: JobFile, plan: Struct) -> None:
+def check(job: JobFile, plan: StarSettings) -> None:
     if job.evaluation.where == "central":
         raise ConfigError(
             f"evaluation.where: with method {job.method['name']} each node has a personalised model, which only it can evaluate; set `evaluation: "

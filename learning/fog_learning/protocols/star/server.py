@@ -117,11 +117,6 @@ class Server(ServerWithChannel):
         return self.closing.stragglers
 
     @property
-    def _late_rounds(self) -> int:
-        """Rounds by which an update that counts may be late."""
-        return self.stragglers.late_rounds if self.stragglers.late == "accept" else 0
-
-    @property
     def model(self) -> Ref:
         """The weights that are evaluated, and are the result. Trainers can evaluate only what they have received."""
         assert self.weights is not None
@@ -297,7 +292,7 @@ class Server(ServerWithChannel):
 
     def _left(self, peer: Peer, now: float) -> list[Command]:
         if self.phase == "open" and peer.task in self.trainers.called and not self._answered(peer.slot):
-            self.trainers.resting.miss(peer.task, now, self._late_rounds)
+            self.trainers.resting.miss(peer.task, now, self.stragglers.max_lateness)
             self.tally.interrupted[peer.task] = (peer.since, peer.incarnation)
         self.trainers.resting.left(peer)
         self._give_up(peer.slot)
@@ -528,7 +523,7 @@ class Server(ServerWithChannel):
     def _expects_late(self, have: int, members: int) -> bool:
         """Whether the round waits until its deadline for an update of an earlier one, which quicker rounds would make too old."""
         has_deadline = self.stragglers.deadline_s is not None or self.closing.enough(have, members)
-        return has_deadline and self.trainers.resting.expects(self.trainers.live, self.round + 1 - self._late_rounds)
+        return has_deadline and self.trainers.resting.expects(self.trainers.live, self.round + 1 - self.stragglers.max_lateness)
 
     def _close(self, now: float) -> list[Command]:
         self.closing.close()
@@ -632,7 +627,7 @@ class Server(ServerWithChannel):
         resting = self.trainers.resting
         for task, slot in self.trainers.called.items():
             if slot not in counted and slot not in self.tally.troubled:
-                resting.miss(task, now, self._late_rounds)
+                resting.miss(task, now, self.stragglers.max_lateness)
         for slot in counted:
             resting.forget(self.trainers.owners[slot])
         for _, (slot,), _ in self.tally.mixed:

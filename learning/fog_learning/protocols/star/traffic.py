@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from msgspec import Struct
-
 from fog_common.runtime.machine import RoundRecord
 from fog_learning.compression.descriptor import link_bytes
 from fog_learning.core.costs.demands import expected_steps, shared_values
@@ -30,8 +28,7 @@ def paper(spec: ModelSpec, nodes: int) -> int:
     return 2 * nodes * spec.parameters
 
 
-def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
-    assert isinstance(plan, StarSettings)
+def traffic(job: JobFile, plan: StarSettings, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
     slots = job.nodes.count or max((record.updates + int.from_bytes(record.unchosen).bit_count() for record in records), default=1)
     size, steps = job_value_bytes(job), expected_steps(job, plan.nominal_steps, slots)
     rounds = Counter(record.updates for record in records).items()  # (updates, rounds with so many)

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import prod
 
-from msgspec import Struct
-
 from fog_common.runtime.machine import RoundRecord
 from fog_learning.core.costs.demands import TRAIN, UPDATE_FLOPS, Demands, Phase, activations, evaluation, value_bytes, worker_bytes
 from fog_learning.core.costs.traffic import Count, Traffic, target_bytes
@@ -26,9 +24,8 @@ def paper(spec: ModelSpec, batches: Sequence[int]) -> int:
     return sum(batches) * prod(spec.input_shape)
 
 
-def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
+def traffic(job: JobFile, plan: Plan, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
     """None without `stored`, because samples travel as they are stored."""
-    assert isinstance(plan, Plan)
     if stored is None:
         return None
     steps = plan.round_steps * len(records)
@@ -38,9 +35,8 @@ def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[Round
     return Count(steps, formula, float(value_bytes(job) * paper(spec, [record.examples for record in records])))
 
 
-def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
+def demands(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
     """The only way to run the job. slots: number of sources."""
-    assert isinstance(plan, Plan)
     batch, parameters = job.train.batch_size * slots, spec.parameters
     kept = activations(spec) * batch * 2
     return (

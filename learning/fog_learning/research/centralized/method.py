@@ -34,8 +34,7 @@ from fog_learning.research.centralized.costs import demands, traffic
 from fog_learning.research.centralized.messages import AskSamples, NoSamples, Plan, Samples
 
 
-def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
-    assert isinstance(plan, Plan)
+def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     if peer.role == "center":
         return Center(plan=plan, ledger=ledger_of(job))
     return SampleSource(slot=peer.slot)

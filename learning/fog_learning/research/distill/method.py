@@ -29,7 +29,7 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer, RoundRecord
 from fog_learning.core.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, role_bytes, value_bytes
 from fog_learning.core.costs.traffic import Count as Traffic
-from fog_learning.core.method import LOSS, RATING, Method, OwnKind, Role
+from fog_learning.core.method import LOSS, RATING, Method, Role
 from fog_learning.core.op import Arguments, Op, Work, combined, counted_steps
 from fog_learning.core.op_table import OPS, rows
 from fog_learning.core.round_settings import StarSettings
@@ -91,9 +91,8 @@ def outputs_bytes(job: JobFile, plan: DistillPlan, spec: ModelSpec) -> int:
     return (plan.turn_rows(job) or spec.classes) * spec.classes * value_bytes(job)
 
 
-def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
+def demands(job: JobFile, plan: DistillPlan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
     """The only way to run the job. slots: number of trainers."""
-    assert isinstance(plan, DistillPlan)
     batch, size = job.train.batch_size, outputs_bytes(job, plan, spec)
     steps = plan.local_steps + (0 if plan.per_label else plan.distill_steps)
     rated = test_examples / job.evaluation.every if job.evaluation.where == "central" else 0.0
@@ -108,9 +107,8 @@ def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_exampl
     return (Demands(title="", cycle=(trainer, server), steps=steps, chosen=chosen, waits_for=job.stragglers.quorum, memory=memory),)
 
 
-def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Traffic:
+def traffic(job: JobFile, plan: DistillPlan, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Traffic:
     """The papers count an update and a consensus for each node."""
-    assert isinstance(plan, DistillPlan)
     size, updates = outputs_bytes(job, plan, spec), sum(record.updates for record in records)
     return Traffic(plan.local_steps * len(records), size * (updates + (updates if job.participation else len(records))), 2.0 * size * updates)
 
@@ -140,9 +138,8 @@ _OPS: Final = (
 )
 
 
-def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
+def build(job: JobFile, plan: DistillPlan, peer: Peer) -> Machine:
     """To the star every rating is federated, since it comes from the nodes."""
-    assert isinstance(plan, DistillPlan)
     where, turn_rows = job.evaluation.where, plan.turn_rows(job)
     starred = job if where == "none" else replace(job, evaluation=replace(job.evaluation, where="federated"))
     numbers: dict[str, Any] = {"rows": turn_rows, "gamma": plan.gamma, "digest_steps": 0 if plan.per_label else plan.distill_steps}
@@ -154,8 +151,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     return Student(**fields)
 
 
-def check(job: JobFile, plan: Struct) -> None:
-    assert isinstance(plan, DistillPlan)
+def check(job: JobFile, plan: DistillPlan) -> None:
     if job.regression and plan.variant != "fedmd":
         needs = "averages outputs for each class" if plan.per_label else "sharpens class probabilities"
         raise ConfigError(f"method.variant: {plan.variant} {needs}, and a regression (loss: mse) has no classes; set variant: fedmd")
@@ -189,18 +185,13 @@ def _check_variant(job: JobFile, plan: DistillPlan) -> None:
         raise ConfigError(f"data.public: variant {plan.variant} needs rows that all nodes have; set `data: {{public: {example}}}`, or variant: fd")
 
 
-def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
-    assert isinstance(plan, DistillPlan)
+def idle(job: JobFile, plan: DistillPlan) -> Iterator[Idle]:
     if plan.variant != "dsfl":
         yield Idle("method", ("temperature",), f"only variant: dsfl reads it, this is {plan.variant}")
     if plan.per_label:
         yield Idle("method", ("public_per_round", "distill_steps"), "only the variants fedmd and dsfl read it")
     else:
         yield Idle("method", ("gamma",), f"only variant: fd reads it, this is {plan.variant}")
-
-
-def own(plan: Struct) -> OwnKind:
-    return "derived"
 
 
 _NO_MODEL: Final = "has no common model that a server could step: each round's consensus replaces the one before"
@@ -222,7 +213,7 @@ METHOD = Method(
     demands=demands,
     traffic=traffic,
     gives_model=False,
-    own=own,
+    own=lambda plan: "derived",
     models_differ=True,
     rates_at_slots=True,
     refuses={

@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Sequence
 from math import prod
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
@@ -47,9 +46,8 @@ def paper(spec: ModelSpec, first: int, batches: Sequence[float]) -> float:
     return sum(batches) * prod(facts[first - 1].output_shape) + len(batches) * sum(block.parameters for block in facts[:first])
 
 
-def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
+def traffic(job: JobFile, plan: Plan, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
     """None with federated evaluation, because the history does not tell how many rows the fronts hold out."""
-    assert isinstance(plan, Plan)
     if job.evaluation.where == "federated":
         return None
     first, _ = cut_at(plan, spec.block_names)
@@ -64,9 +62,8 @@ def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[Round
     return Count(steps * len(records), formula, paper_bytes)
 
 
-def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
+def demands(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
     """One way to run the job per possible cut, or the cut that the job names. ConfigError without a possible cut."""
-    assert isinstance(plan, Plan)
     names = spec.block_names
     if plan.cut != AUTO:
         return (_cut(job, plan, spec, slots, test_examples),)

@@ -2,22 +2,7 @@
 
 from __future__ import annotations
 
-from fog_common.runtime.machine import (
-    Cancel,
-    Command,
-    Delivered,
-    Event,
-    Failed,
-    Handle,
-    Machine,
-    Ran,
-    Ref,
-    Rewound,
-    Run,
-    Send,
-    Started,
-    Waiting,
-)
+from fog_common.runtime.machine import Cancel, Command, Delivered, Event, Failed, Handle, Machine, Ran, Ref, Rewound, Run, Send, Started, Waiting
 from fog_learning.research.fcddt.evaluation import TAG, FrontEvaluation
 from fog_learning.research.fcddt.messages import Cut, Evaluate, Features, FrontRows, Go, Heads, HeldOutputs, Local, NoStep, Plan, Step
 

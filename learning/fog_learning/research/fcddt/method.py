@@ -58,7 +58,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from msgspec import UNSET, Struct
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
@@ -92,15 +92,13 @@ from fog_learning.research.fcddt.trunk import Trunk
 from fog_learning.research.vertical.settings import CUT_MODEL
 
 
-def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
-    assert isinstance(plan, Plan)
+def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     if peer.role == "trunk":
         return Trunk(plan=plan, ledger=ledger_of(job), sampler=ClientSampler.of(job) or UNSET)
     return Front(plan=plan, slot=peer.slot)
 
 
-def check(job: JobFile, plan: Struct) -> None:
-    assert isinstance(plan, Plan)
+def check(job: JobFile, plan: Plan) -> None:
     check_cut_codec(plan.wire, "method.wire")
     if plan.round_steps % plan.sync_every:
         raise ConfigError(f"method.sync_every must divide method.round_steps ({plan.round_steps}), got {plan.sync_every}")
@@ -122,20 +120,17 @@ def check(job: JobFile, plan: Struct) -> None:
         cut_at(plan if plan.cut != AUTO else replace(plan, cut=1), nominal_spec(job.model).block_names)
 
 
-def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
-    assert isinstance(plan, Plan)
+def idle(job: JobFile, plan: Plan) -> Iterator[Idle]:
     if not plan.u_shaped:
         yield Idle("method", ("tail",), "the trunk has all blocks behind the cut", "set u_shaped: true")
 
 
-def cut(plan: Struct, blocks: tuple[str, ...]) -> tuple[int, ...]:
+def cut(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, ...]:
     """(first block of the trunk, first block of the tail or the number of blocks). ConfigError for an impossible cut."""
-    assert isinstance(plan, Plan)
     return cut_at(plan, blocks)
 
 
-def preflight(model: ModelFacts, plan: Struct) -> list[str]:
-    assert isinstance(plan, Plan)
+def preflight(model: ModelFacts, plan: Plan) -> list[str]:
     cut_at(plan, model.blocks)
     return []
 

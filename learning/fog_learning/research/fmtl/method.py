@@ -19,7 +19,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
@@ -27,7 +26,7 @@ from fog_common.runtime.machine import Machine, Peer, RoundRecord
 from fog_common.wire.control.pair_matrix import MOST_PAIRED
 from fog_learning.core.costs.demands import STANDARD_BLOCKS, TRAIN, UPDATE_FLOPS, Demands, Phase, role_bytes, value_bytes
 from fog_learning.core.costs.traffic import Count
-from fog_learning.core.method import LOSS, RATING, Headline, Method, OwnKind, Role, ledger_of
+from fog_learning.core.method import LOSS, RATING, Headline, Method, Role, ledger_of
 from fog_learning.core.op import Arguments, Op, Work
 from fog_learning.core.op_table import OPS
 from fog_learning.core.round_settings import StarSettings
@@ -59,8 +58,7 @@ def taking(work: Work, numbers: Arguments) -> float:
     return UPDATE_FLOPS * work.parameters * float(numbers["slots"]) + 2.0 * float(numbers["relate"]) * mixing(work, numbers)
 
 
-def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
-    assert isinstance(plan, MultiTaskPlan)
+def demands(job: JobFile, plan: MultiTaskPlan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
     steps, layer = plan.local_steps, spec.facts()[-1].parameters
     size, chosen = float(layer * value_bytes(job)), None if job.participation is None else job.participation.among(slots)
     trainer = Phase("trainer", TRAIN * spec.flops * job.train.batch_size * steps, to="server", bytes=size, steps=steps / STANDARD_BLOCKS, saves=1)
@@ -72,9 +70,8 @@ def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_exampl
     return (Demands(title="", cycle=(trainer, server), steps=steps, chosen=chosen, waits_for=job.stragglers.quorum, memory=memory),)
 
 
-def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
+def traffic(job: JobFile, plan: MultiTaskPlan, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
     """The paper sends one layer each way."""
-    assert isinstance(plan, MultiTaskPlan)
     layers = float(spec.facts()[-1].parameters * value_bytes(job) * sum(record.updates for record in records))
     return Count(plan.local_steps * len(records), 3 * layers, 2 * layers)
 
@@ -84,8 +81,7 @@ ON_ROWS: Final = "fog_learning.research.fmtl.ops.solver:"
 PLAIN: Final = "fog_learning.research.fmtl.ops.relations:"
 
 
-def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
-    assert isinstance(plan, MultiTaskPlan)
+def build(job: JobFile, plan: MultiTaskPlan, peer: Peer) -> Machine:
     steps = StarSettings(local_steps=plan.local_steps)
     if peer.role == "trainer":
         ops = TrainerOps("ascend_duals", "rate_last_layer", keeps=True)
@@ -105,8 +101,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     )
 
 
-def check(job: JobFile, plan: Struct) -> None:
-    assert isinstance(plan, MultiTaskPlan)
+def check(job: JobFile, plan: MultiTaskPlan) -> None:
     if job.evaluation.where == "central":
         raise ConfigError("evaluation.where: method fmtl gives each node a personalised model; use federated or none")
     if (nodes := job.stated_slots) > MOST_PAIRED:
@@ -120,10 +115,6 @@ def check(job: JobFile, plan: Struct) -> None:
     refuse_idle(job.stragglers, "stragglers", ("late",), "in method fmtl the work of a late node counts with its next update")
     refuse_idle(job.evaluation, "evaluation", ("keep_best", "keep_every"), "method fmtl keeps no models of earlier rounds")
     refuse_idle(job.train, "train", ("optimizer", "lr", "momentum", "weight_decay"), "dual ascent finds its own step sizes")
-
-
-def held(plan: Struct) -> OwnKind:
-    return "held"
 
 
 _NO_MEAN: Final = "has no common model and no mean of updates: each node's model follows from the duals of all"
@@ -154,7 +145,7 @@ METHOD = Method(
     demands=demands,
     traffic=traffic,
     gives_model=False,
-    own=held,
+    own=lambda plan: "held",
     pairs="nodes that are alike (correlations of Ω⁻¹)",
     refuses={
         "learner": "keeps a dual variable for each example, and a Learner does not show its examples",

@@ -6,8 +6,6 @@ from collections.abc import Sequence
 from math import prod
 from typing import Final
 
-from msgspec import Struct
-
 from fog_common.runtime.machine import RoundRecord
 from fog_learning.core.costs.demands import STANDARD_BLOCKS, UPDATE_FLOPS, Demands, Phase, role_bytes, value_bytes
 from fog_learning.core.costs.traffic import Count
@@ -48,9 +46,8 @@ def _step_bytes(spec: ModelSpec) -> tuple[int, int]:
     return SEEN_BYTES * prod(spec.input_shape), 1 if spec.classes <= 256 else 2
 
 
-def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
+def demands(job: JobFile, plan: TeamPlan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
     """The only way to run the job, if all episodes are as long as they may be."""
-    assert isinstance(plan, TeamPlan)
     batch, steps, qmix, weights = job.train.batch_size, plan.environment.steps, plan.mix == "qmix", spec.parameters * value_bytes(job)
     (up, down), (seen, action) = update_bytes(job, plan), _step_bytes(spec)
     flops, overhead = LEARN * spec.flops * batch + UPDATE_FLOPS * spec.parameters, (len(spec.facts()) + 1) / STANDARD_BLOCKS
@@ -76,13 +73,12 @@ def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_exampl
     return (Demands(title="", cycle=cycle, cycles=plan.updates, round=each_round, memory=memory),)
 
 
-def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
+def traffic(job: JobFile, plan: TeamPlan, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
     """None before the first update, and if the length of the episodes is not known here.
 
     For comparison, in place of the updates' values: each agent sends its gradient and gets weights back; or it sends its transitions to one learner,
     either those of each batch, or each one once, and gets weights back once a round.
     """
-    assert isinstance(plan, TeamPlan)
     spaces, updates = plan.spaces(), sum(record.updates for record in records)
     if spaces is None or spaces.ends_early or not updates:
         return None

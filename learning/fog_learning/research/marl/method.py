@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from functools import cache
 from math import prod
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
@@ -29,8 +28,7 @@ from fog_learning.research.marl.plan import TeamPlan
 from fog_learning.research.marl.world import WorldTask
 
 
-def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
-    assert isinstance(plan, TeamPlan)
+def build(job: JobFile, plan: TeamPlan, peer: Peer) -> Machine:
     if peer.role == MIXER:
         flops, ledger = mixer_flops(job, plan), Ledger(job.train.rounds, Evaluation(where="none"))
         return MixerTask(plan=plan, batch_size=job.train.batch_size, mixer_flops=flops, ledger=ledger)
@@ -48,8 +46,7 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     )
 
 
-def check(job: JobFile, plan: Struct) -> None:
-    assert isinstance(plan, TeamPlan)
+def check(job: JobFile, plan: TeamPlan) -> None:
     if plan.mix != "independent" and plan.reward != "own":
         raise ConfigError(f"method.reward: only mix: independent reads it, this is {plan.mix}; remove the key")
     if plan.mix != "qmix" and "mixer_width" in job.method:
@@ -100,8 +97,7 @@ def _check_starts(plan: TeamPlan) -> None:
         raise ConfigError(f"method.starts has {len(plan.starts)} names for {plan.slots} agents; give one for each")
 
 
-def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
-    assert isinstance(plan, TeamPlan)
+def idle(job: JobFile, plan: TeamPlan) -> Iterator[Idle]:
     if plan.mix != "independent":
         yield Idle("method", ("reward",), f"only mix: independent reads it, this is {plan.mix}")
     if plan.explore.first == plan.explore.last:
@@ -110,18 +106,15 @@ def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
         yield Idle("method.environment", ("height", "path_loss"), f"only coverage: snr reads it, this is {plan.environment.coverage}")
 
 
-def shape(job: JobFile, plan: Struct) -> tuple[Shape, int] | None:
-    assert isinstance(plan, TeamPlan)
+def shape(job: JobFile, plan: TeamPlan) -> tuple[Shape, int] | None:
     return None if (spaces := plan.spaces()) is None else (spaces.observation, spaces.actions)
 
 
-def slots(job: JobFile, plan: Struct) -> int:
-    assert isinstance(plan, TeamPlan)
+def slots(job: JobFile, plan: TeamPlan) -> int:
     return plan.slots
 
 
-def own(plan: Struct) -> OwnKind:
-    assert isinstance(plan, TeamPlan)
+def own(plan: TeamPlan) -> OwnKind:
     return "none" if plan.share else "held"
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from fog_common.errors import ConfigError
@@ -40,8 +39,7 @@ class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return Movement.of(self.movement)
 
 
-def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
-    assert isinstance(plan, Plan)
+def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     if peer.role == "planner":
         return plan.rows.planner(plan.nominal_steps)
     machine = star.build(job, plan, peer)
@@ -53,13 +51,11 @@ def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
     return machine
 
 
-def planners(job: JobFile, plan: Struct) -> int:
-    assert isinstance(plan, Plan)
+def planners(job: JobFile, plan: Plan) -> int:
     return plan.rows.planners
 
 
-def check(job: JobFile, plan: Struct) -> None:
-    assert isinstance(plan, Plan)
+def check(job: JobFile, plan: Plan) -> None:
     check_compression(job)
     star.check(job, plan)
     refuse_idle(plan, "method", ("layers", "prox_mu"), "moved examples train the whole model")
@@ -76,8 +72,7 @@ def check(job: JobFile, plan: Struct) -> None:
         )
 
 
-def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
-    assert isinstance(plan, Plan)
+def idle(job: JobFile, plan: Plan) -> Iterator[Idle]:
     yield from plan.idle_optimizer_keys()
     yield from plan.rows.idle()
 

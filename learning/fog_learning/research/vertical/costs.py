@@ -55,9 +55,8 @@ def sizes(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) -> Siz
     )
 
 
-def joining(job: JobFile, plan: Struct, spec: ModelSpec, slots: int) -> tuple[float, float]:
+def joining(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) -> tuple[float, float]:
     """As Segments.joining."""
-    assert isinstance(plan, JointSettings)
     joint, facts = _joined(job, plan, spec, slots), spec.facts()
     wide, one = joint.shared.facts()[0], facts[joint.first]
     own = fmean(branch.flops for branch in joint.branches) - sum(block.flops for block in facts[: joint.first])
@@ -70,9 +69,8 @@ def _joined(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int) -> J
     return JointSpec(tuple(branches), spec, first, junction=bool(plan.init))
 
 
-def demands(job: JobFile, plan: Struct, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
+def demands(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Demands, ...]:
     """One way to run the job per possible place of the junction, or the one that the job names. ConfigError without a possible place."""
-    assert isinstance(plan, JointSettings)
     names = spec.block_names
     if plan.start != AUTO:
         return (_demands_at(job, plan, spec, slots, test_examples),)
@@ -126,9 +124,8 @@ def _demands_at(job: JobFile, plan: JointSettings, spec: ModelSpec, slots: int, 
     )
 
 
-def traffic(job: JobFile, plan: Struct, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
+def traffic(job: JobFile, plan: JointSettings, spec: ModelSpec, records: Sequence[RoundRecord], stored: int | None) -> Count | None:
     """Features up and their gradients down, and the parameters after shared steps and evaluated rounds. The paper counts features and gradients."""
-    assert isinstance(plan, JointSettings)
     slots, steps, value = len(job.data.views) or max((record.updates for record in records), default=1), plan.round_steps, value_bytes(job)
     size, bounds = sizes(job, plan, spec, slots), cut(plan, spec.block_names)
     between = [prod(spec.facts()[start - 1].output_shape) for start in bounds[1:]]

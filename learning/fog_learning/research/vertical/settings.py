@@ -111,14 +111,12 @@ def roles() -> tuple[Role, ...]:
     )
 
 
-def segments(job: JobFile, plan: Struct) -> int:
+def segments(job: JobFile, plan: JointSettings) -> int:
     """Number of tasks behind the junction."""
-    assert isinstance(plan, JointSettings)
     return len(plan.stages)
 
 
-def build(job: JobFile, plan: Struct, peer: Peer) -> Machine:
-    assert isinstance(plan, JointSettings)
+def build(job: JobFile, plan: JointSettings, peer: Peer) -> Machine:
     pace = Pace(
         job.train.rounds, plan.round_steps, plan.save_every or plan.round_steps, plan.averages_every, job.evaluation, plan.sources.worth_every
     )
@@ -145,8 +143,7 @@ def name_of(job: JobFile, slot: int) -> str:
     return list(job.data.views)[slot] if slot < len(job.data.views) else f"source-{slot}"
 
 
-def check(job: JobFile, plan: Struct) -> None:
-    assert isinstance(plan, JointSettings)
+def check(job: JobFile, plan: JointSettings) -> None:
     check_cut_codec(plan.wire, "method.wire")
     if plan.save_every and plan.save_every % plan.round_steps:
         raise ConfigError(f"method.save_every: expected a multiple of method.round_steps ({plan.round_steps}), got {plan.save_every}")
@@ -170,8 +167,7 @@ def check(job: JobFile, plan: Struct) -> None:
         raise ConfigError("evaluation.where: with data.views the junction's node has the test part of all sources; use central or none")
 
 
-def idle(job: JobFile, plan: Struct) -> Iterator[Idle]:
-    assert isinstance(plan, JointSettings)
+def idle(job: JobFile, plan: JointSettings) -> Iterator[Idle]:
     if job.evaluation.where == "none":
         yield Idle("method.sources", ("worth_every",), "nothing is evaluated with evaluation.where: none")
     if plan.averages_every > (steps := job.train.rounds * plan.round_steps):
@@ -193,14 +189,12 @@ def joint_spec(job: JobFile, plan: JointSettings, spec: ModelSpec) -> JointSpec 
     return joint
 
 
-def shapes(job: JobFile, plan: Struct, spec: ModelSpec) -> dict[str, Shape]:
-    assert isinstance(plan, JointSettings)
+def shapes(job: JobFile, plan: JointSettings, spec: ModelSpec) -> dict[str, Shape]:
     return {} if (joint := joint_spec(job, plan, spec)) is None else joint.parameter_shapes()
 
 
-def cut(plan: Struct, blocks: tuple[str, ...]) -> tuple[int, ...]:
+def cut(plan: JointSettings, blocks: tuple[str, ...]) -> tuple[int, ...]:
     """First block of each segment behind the branches. ConfigError for an impossible cut."""
-    assert isinstance(plan, JointSettings)
     key, before, names = plan.start_key, plan.start, ", ".join(blocks)
     if isinstance(before, str) and before not in blocks:
         raise ConfigError(f"method.{key}: the model has no block {before!r}; it has {names}")
@@ -217,6 +211,6 @@ def cut(plan: Struct, blocks: tuple[str, ...]) -> tuple[int, ...]:
     return cuts
 
 
-def preflight(model: ModelFacts, plan: Struct) -> list[str]:
+def preflight(model: ModelFacts, plan: JointSettings) -> list[str]:
     cut(plan, model.blocks)
     return []

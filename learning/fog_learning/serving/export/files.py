@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import errno
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 import psutil
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import old_names
+from fog_common.compat.deprecation import keep_old_names
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FileFolder
 from fog_common.files.store import lack_of_room, stored_file
@@ -105,5 +105,4 @@ def model_files(model: BlockModel, precision: Precision = "float32") -> ExportFi
     return ExportFiles(replace(whole.export, precision=precision, flops=float(model.flops), blocks=blocks, borders=borders, exits=exits), contents)
 
 
-if not TYPE_CHECKING:
-    __getattr__ = old_names(__name__)
+keep_old_names(__name__)

@@ -7,23 +7,7 @@ from typing import Any
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import (
-    Blob,
-    Cancel,
-    Cast,
-    Command,
-    Delivered,
-    Failed,
-    Finish,
-    Handle,
-    Left,
-    Peer,
-    Ran,
-    Rewound,
-    Run,
-    Send,
-    Started,
-)
+from fog_common.runtime.machine import Blob, Cancel, Cast, Command, Delivered, Failed, Finish, Handle, Left, Peer, Ran, Rewound, Run, Send, Started
 from fog_learning.job.sections import JobFile, Stragglers
 from fog_learning.research.fcddt.front import Front
 from fog_learning.research.fcddt.messages import Cut, Features, FrontRows, Go, Heads, Local, NoStep, Plan, Step, cut_at

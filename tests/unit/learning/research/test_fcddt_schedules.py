@@ -8,12 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import OpError
-from fog_common.runtime.machine import (
-    Blob,
-    Command,
-    Event,
-    Save,
-)
+from fog_common.runtime.machine import Blob, Command, Event, Save
 from fog_common.telemetry.metrics import refused
 from fog_learning.job.participation import Participation, lot
 from fog_learning.job.sections import Evaluation

@@ -13,7 +13,6 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from fog_common.errors import ConfigError
@@ -56,8 +55,7 @@ def _below_the_root(job: JobFile) -> JobFile:
     return replace(job, rounds=None, compression=None)
 
 
-def build(synchronous: Method, job: JobFile, plan: Struct, peer: Peer) -> Machine:
-    assert isinstance(plan, Plan)
+def build(synchronous: Method, job: JobFile, plan: Plan, peer: Peer) -> Machine:
     if peer.role == SERVER:
         return AsyncRoot(**asdict(buffered.server(job, plan, peer)), places=Places(peer.task))
     machine = synchronous.build(_below_the_root(job), plan, peer)
@@ -68,9 +66,8 @@ def build(synchronous: Method, job: JobFile, plan: Struct, peer: Peer) -> Machin
     return machine
 
 
-def check(synchronous: Method, job: JobFile, plan: Struct) -> None:
+def check(synchronous: Method, job: JobFile, plan: Plan) -> None:
     """Raise ConfigError for keys that need a round in which all clusters take part."""
-    assert isinstance(plan, Plan)
     refuse_idle(plan, "method", ("clusters",), f"{MODE} the clusters that answer first make a round, and rounds.buffer sets their number")
     refuse_idle(plan, "method", ("deep", "deep_every"), f"{MODE} the clusters begin from different rounds, so no round has the deep blocks of all")
     refuse_idle(plan, "method", ("movement",), f"{MODE} a cluster skips rounds of the root, by which examples arrive and their moves are planned")

@@ -10,9 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from fog_agent.daemon.core import AgentCore
 from fog_agent.daemon.effects import AssignWorker, Exit, KillWorker, SaveIncarnation, ShowPresence, Speak, StartWorker, StopWorker
 from fog_agent.daemon.supervisor import AgentLimits
-from fog_common.wire.control.messages import (
-    WorkerState,
-)
+from fog_common.wire.control.messages import WorkerState
 from support.agent_core import COORDINATOR, PROFILE, desired, wanted
 from support.few import draws
 

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from fog_agent.daemon.effects import Exit, Speak
-from fog_common.wire.control.messages import (
-    Goodbye,
-)
+from fog_common.wire.control.messages import Goodbye
 from support.agent_core import COORDINATOR, desired, fresh, kinds, wanted
 
 

@@ -9,15 +9,7 @@ import pytest
 from fog_agent.daemon.core import AgentCore, Sample
 from fog_agent.daemon.effects import ProbeLink, Say, Speak
 from fog_agent.daemon.heartbeat_timing import COALESCE_S, REFRESH_S
-from fog_common.wire.control.messages import (
-    Announce,
-    Heartbeat,
-    Identify,
-    Presence,
-    Probe,
-    WorkerState,
-    encode,
-)
+from fog_common.wire.control.messages import Announce, Heartbeat, Identify, Presence, Probe, WorkerState, encode
 from support.agent_core import COORDINATOR, PROFILE, desired, fresh, heartbeat, kinds, ready, wanted
 
 # -- saying who it is ------------------------------------------------------------------------

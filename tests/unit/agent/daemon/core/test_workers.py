@@ -10,11 +10,7 @@ from fog_agent.daemon.core import AgentCore
 from fog_agent.daemon.effects import AssignWorker, Forget, KillWorker, SaveIncarnation, Say, ShowPresence, Speak, StartWorker, StopWorker, StoreTable
 from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.daemon.supervisor import BACKOFF_MAX_S, CANNOT_START, CONNECT_S, LATE_S, PATIENCE
-from fog_common.wire.control.messages import (
-    DesiredJob,
-    Placement,
-    WorkerState,
-)
+from fog_common.wire.control.messages import DesiredJob, Placement, WorkerState
 from support.agent_core import COORDINATOR, desired, fresh, heartbeat, kinds, ready, wanted
 
 # -- converging ------------------------------------------------------------------------------

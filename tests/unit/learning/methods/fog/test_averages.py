@@ -7,17 +7,7 @@ import math
 import pytest
 from msgspec.structs import replace
 
-from fog_common.runtime.machine import (
-    Blob,
-    Delivered,
-    Handle,
-    Measure,
-    Peer,
-    Ran,
-    Rewound,
-    Run,
-    Started,
-)
+from fog_common.runtime.machine import Blob, Delivered, Handle, Measure, Peer, Ran, Rewound, Run, Started
 from fog_learning.protocols.tree.messages import Call, Neighbours, PassOn
 from fog_learning.validation.job_reader import resolve_method
 from fog_sim.standins.shares_ops import OPS, flat, shares

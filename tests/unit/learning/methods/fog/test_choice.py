@@ -7,16 +7,7 @@ from typing import Any
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import (
-    Command,
-    Event,
-    Handle,
-    Peer,
-    Ran,
-    Save,
-    Send,
-    Started,
-)
+from fog_common.runtime.machine import Command, Event, Handle, Peer, Ran, Save, Send, Started
 from fog_learning.job.sections import JobFile, Stragglers
 from fog_learning.protocols.tree.graphs import full, ring
 from fog_learning.protocols.tree.messages import Call

@@ -4,13 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fog_common.runtime.machine import (
-    Command,
-    Delivered,
-    Event,
-    Joined,
-    Send,
-)
+from fog_common.runtime.machine import Command, Delivered, Event, Joined, Send
 from fog_learning.protocols.tree.messages import Call, Neighbours, Passed, PassOn
 from fog_learning.validation.job_reader import resolve_method
 from fog_sim.standins.shares_ops import OPS, flat, shares

@@ -7,20 +7,7 @@ from typing import Any
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_common.runtime.machine import (
-    Blob,
-    Command,
-    Delivered,
-    Event,
-    Joined,
-    Left,
-    Peer,
-    Ran,
-    Rewound,
-    Run,
-    Send,
-    Started,
-)
+from fog_common.runtime.machine import Blob, Command, Delivered, Event, Joined, Left, Peer, Ran, Rewound, Run, Send, Started
 from fog_learning.job.sections import JobFile, Layer, Stragglers, Topology
 from fog_learning.protocols.tree.messages import Call, Contribution, Lacking, Ready
 from fog_learning.validation.job_reader import resolve_method

@@ -7,14 +7,7 @@ from typing import Any
 import pytest
 
 from fog_common.errors import OpError
-from fog_common.runtime.machine import (
-    Command,
-    Event,
-    Ran,
-    Rewound,
-    Run,
-    Started,
-)
+from fog_common.runtime.machine import Command, Event, Ran, Rewound, Run, Started
 from fog_common.telemetry.metrics import refused
 from fog_learning.job.sections import Evaluation, Stragglers
 from fog_learning.protocols.star.server import Server
