@@ -1,4 +1,4 @@
-"""Learning: methods, models, data. `load` opens the result of a job; importing this package imports no torch."""
+"""Methods, models and data, and `load`, which opens a job's result. Importing this imports no torch. Read `core/method.py` first."""
 
 from __future__ import annotations
 

@@ -1,3 +1,5 @@
+"""A job's history in MLflow and TensorBoard. Read `base.py` first."""
+
 import os
 
 # MLflow reads this when it is imported, and otherwise reports its use to its makers.

@@ -1,4 +1,4 @@
-"""Experiments that put a paper's figures beside ours: their table. Each experiment is one file with `run(settings) -> Outcome`."""
+"""The table of experiments that put a paper's figures beside ours. Each is one file with `run(settings) -> Outcome`. Read `base.py` first."""
 
 from __future__ import annotations
 
