@@ -69,7 +69,7 @@ def test_it_serves_after_a_power_cut_and_a_killed_worker_and_has_no_gap_when_the
 def test_an_orderly_shutdown_keeps_the_deployment():
     world = serving()
     world.nodes[NODE].stop()
-    world.until(lambda: world.nodes[NODE].released)
+    world.until(lambda: not world.nodes[NODE].alive)
     cut_off(world)
     power_cut(world)
     assert version(world) == 1

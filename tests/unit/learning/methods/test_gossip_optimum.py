@@ -41,7 +41,7 @@ class Quadratic(TorchBackend):
 
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         super().__init__(job, slots, roster_size, device="cpu", threads=1, evaluates=True, read=lambda *_: DATA)
-        self.loss = Loss(half_square, half_square, "accuracy", hits)
+        self.loss = Loss(half_square, half_square, hits)
         self.newest: dict[str, Any] = {}
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], numbers: Mapping[str, Any]) -> OpResult:
