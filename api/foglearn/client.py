@@ -51,10 +51,10 @@ class AnswerWait(Struct):
     def echo_due(self, now: float) -> bool:
         return now >= (self.since if self.echoed_at is None else self.echoed_at) + ECHO_S
 
-    def party(self, now: float, connected: bool, heard_at: float) -> Literal["", "broker", "coordinator"]:
-        """'' while the wait is short. heard_at: time of the last sign of the broker."""
+    def party(self, now: float, connected: bool, heard_at: float) -> Literal["broker", "coordinator"] | None:
+        """None while the wait is short. heard_at: time of the last sign of the broker."""
         if now < self.since + SILENT_S:
-            return ""
+            return None
         return "coordinator" if connected and now < heard_at + SILENT_S else "broker"
 
 
@@ -135,7 +135,7 @@ class Client:
         """Gets a line for a person when broker or coordinator falls silent during a wait, and when answers come again."""
         self._silence: AnswerWait | None = None
         """The present wait, which outlasts requests that time out."""
-        self._silent = ""
+        self._silent: str | None = None
         """The party that on_silence was last told of."""
 
     def __enter__(self) -> Self:
@@ -217,11 +217,11 @@ class Client:
         if self._connected and silence.echo_due(now):
             silence.echoed_at = now
             self.echo("silence")
-        party = silence.party(now, self._connected, self._heard_at) if self._events.empty() else ""
+        party = silence.party(now, self._connected, self._heard_at) if self._events.empty() else None
         if (self._silent, party) == ("broker", "coordinator"):
             self._end_silence()
             self._silence = AnswerWait(now + RESEND_S)  # the request has yet to reach the coordinator
-        elif party not in ("", self._silent):
+        elif party not in (None, self._silent):
             self._silent = party
             broker = f"the broker {self.where}"
             lack = f"{broker} does not answer" if party == "broker" else f"the coordinator does not answer, but {broker} does"
@@ -231,7 +231,7 @@ class Client:
     def _end_silence(self) -> None:
         if self._silent and self.on_silence is not None:
             self.on_silence(f"the {self._silent} answers again")
-        self._silence, self._silent = None, ""
+        self._silence, self._silent = None, None
 
     def _payloads(self, request: Request) -> list[bytes]:
         """For every try anew: its parts have ids of their own."""

@@ -231,8 +231,8 @@ class Core:
         """As jobs.result_checks.refusal."""
         return refusal(self.book.get(job), task, node)
 
-    def misfit(self, now: float, result: Result, models: Mapping[int, Buffer | None], why: str = "") -> str:
-        """Why a result that is waited for does not fit its job, which fails by that; '' if it fits. models: see jobs.result_checks.unfit.
+    def misfit(self, now: float, result: Result, models: Mapping[int, Buffer | None], why: str | None = None) -> str | None:
+        """Why a result that is waited for does not fit its job, which fails by that; None if it fits. models: see jobs.result_checks.unfit.
         why: a reason that the caller has found."""
         entry = self.book[result.job]
         why = why or unfit(now, entry, result.why, result.numbers, result.history, models)

@@ -73,14 +73,14 @@ class StatsDesk:
         self._busy = False
         self._answers: dict[str, StatsAnswer] = {}
 
-    def on_query(self, query: StatsQuery, refusal: str) -> None:
-        """refusal: why the node does not answer it; '' if it does."""
+    def on_query(self, query: StatsQuery, refusal: str | None) -> None:
+        """refusal: why the node does not answer it; None if it does."""
         ticket = query.ask.ticket
         if not (refusal or self._busy or ticket in self._answers):
             self._busy = True
             self._effects.append(Say(f"measuring a data set data={printable(query.ask.data, 64)!r} user={printable(query.user, 64)!r}"))
             self._effects.append(MeasureData(query))
-        waiting = StatsAnswer(self._node, ticket, refusal=printable(refusal, 500))
+        waiting = StatsAnswer(self._node, ticket, refusal=printable(refusal or "", 500))
         self._effects.append(Speak(waiting if refusal else self._answers.get(ticket, waiting)))
 
     def on_measured(self, answer: StatsAnswer) -> None:
@@ -229,14 +229,14 @@ class AgentCore:
         self._open_files(serving, now)
         self._supervisor.run(serving, now)
 
-    def on_stored(self, job: str, why: str, now: float) -> None:
-        """The outcome of a StoreTable, or with the job '' of a StoreEnds. why: it has failed."""
+    def on_stored(self, job: str, why: str | None, now: float) -> None:
+        """The outcome of a StoreTable, or with the job '' of a StoreEnds. why: the reason of a failure, or None."""
         self._assignments.on_written(job, not why, now)
         if why:
             text = f"its assignments cannot be stored ({why}), so a restart without the coordinator finds older ones or none; check its disk"
             self.on_warning("assignments", text, now)
         elif self._assignments.retry_at is None:
-            self.on_warning("assignments", "", now)
+            self.on_warning("assignments", None, now)
 
     def on_shut_out(self, why: str, now: float) -> None:
         """The fleet refuses this node, so nobody could tell it to stop. It serves nothing, also after a restart, until a coordinator says so."""
@@ -343,13 +343,13 @@ class AgentCore:
             warnings=old.warnings,
         )
 
-    def on_warning(self, subject: str, text: str, now: float) -> None:
+    def on_warning(self, subject: str, text: str | None, now: float) -> None:
         """Say what is wrong with this node in the log, in `fogctl node show` and in `fogctl doctor`.
 
-        The text replaces the last one on this subject, and '' withdraws it. Each change costs an announcement, so leave out figures that drift.
+        The text replaces the last one on this subject, and None withdraws it. Each change costs an announcement, so leave out figures that drift.
         """
-        text = printable(text, WARNING_LENGTH)
-        if text == self._warnings.get(subject, ""):
+        text = printable(text, WARNING_LENGTH) if text else None
+        if text == self._warnings.get(subject):
             return
         if text:
             self._warnings[subject] = text
@@ -472,7 +472,7 @@ class AgentCore:
         if self.metered != was_metered or self._may_be_slow != self._herald.slow:
             self._herald.changed(now)
         too_old = "`link: metered` saves little, because the coordinator is too old for it; upgrade the coordinator"
-        self.on_warning("link", too_old if self.metered and link is UNSET else "", now)
+        self.on_warning("link", too_old if self.metered and link is UNSET else None, now)
 
     @property
     def _may_be_slow(self) -> bool:
@@ -566,7 +566,7 @@ class AgentCore:
             return Speak(LogPiece(self.node, query.ticket, refusal=PRIVATE_LOG))
         return SendLog(query, query.job in self.slots and self.slots[query.job].running)
 
-    def _stats_refusal(self, query: StatsQuery) -> str:
+    def _stats_refusal(self, query: StatsQuery) -> str | None:
         limits = self._supervisor.limits
         if limits.sealed_only and not query.ask.certificate:
             return "this node sends statistics only sealed, which needs `identity:` in fogctl.yaml"

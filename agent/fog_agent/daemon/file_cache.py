@@ -58,7 +58,7 @@ class FileCache:
         self.max_bytes_per_s: float | None = None
         """As in FileFetch."""
         self._offline = False
-        self._barred = ""
+        self._barred: str | None = None
         """Why nothing may be fetched."""
 
     # -- out ---------------------------------------------------------------------------------
@@ -79,8 +79,8 @@ class FileCache:
             for each in absent
         )
 
-    def blocked(self, job: DesiredJob) -> tuple[str, bool]:
-        """(why the job's worker cannot start yet, or ''; True if the node refuses the job for that)."""
+    def blocked(self, job: DesiredJob) -> tuple[str | None, bool]:
+        """(why the job's worker cannot start yet, or None; True if the node refuses the job for that)."""
         if lacking := self.lacking(job.files):
             worst = max(lacking, key=lambda state: state.failures)
             return (
@@ -88,7 +88,7 @@ class FileCache:
                 worst.failures >= PATIENCE,
             )
         doubted = any(wanted.present and wanted.fetch is not None for wanted in filter(None, map(self._wanted.get, job.all_files)))
-        return "checking its files" if doubted else "", False
+        return "checking its files" if doubted else None, False
 
     def marked(self, job: DesiredJob) -> DesiredJob:
         """The job with `Release.present` as it is here."""
@@ -132,8 +132,8 @@ class FileCache:
     def on_disconnected(self) -> None:
         self._offline = True
 
-    def bar(self, now: float, reason: str) -> None:
-        """Fetch nothing for this reason, or with '' go on where the download stopped. Files that are here are still checked."""
+    def bar(self, now: float, reason: str | None) -> None:
+        """Fetch nothing for this reason, or with None go on where the download stopped. Files that are here are still checked."""
         self._barred = reason
         if reason and (wanted := self._fetching) is not None and wanted.fetch is not None:
             wanted.state = replace(wanted.state, have_bytes=wanted.fetch.have_bytes)

@@ -145,7 +145,7 @@ class Daemon:
                 self._core.stats.on_measured(item)
             case Unsealed(digest, why):
                 self._core.on_unsealed(digest, why, now)
-            case Renewed(""):
+            case Renewed(None):
                 log.info("certificate renewed")
                 self._core.on_renewed(self._profile(), now)
             case Renewed(problem):
@@ -284,14 +284,14 @@ class Daemon:
         http = self._config.http
         return replace(http, port=self._state.port(job, http.port, wanted)) if job in wanted else None
 
-    def _save_incarnations(self, start: do.SaveIncarnation | None = None) -> str:
+    def _save_incarnations(self, start: do.SaveIncarnation | None = None) -> str | None:
         try:
             if start is not None:
                 self._state.claim(start.job, start.submitted_at)
             self._state.save_incarnations(self._core.incarnations)
         except OSError as error:
             return f"cannot write to the agent's state folder: {error.strerror or error}"
-        return ""
+        return None
 
     def _publish(self, effect: Spoken) -> None:
         if isinstance(effect, do.Speak) and isinstance(effect.message, Heartbeat):

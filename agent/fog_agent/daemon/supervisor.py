@@ -44,7 +44,7 @@ class Warden:
         self._sent: dict[tuple[str, int], int] = {}
         self._joules: float | None = None
 
-    def refusal(self, job: DesiredJob) -> str:
+    def refusal(self, job: DesiredJob) -> str | None:
         return self._policy.refusal(self._node, job)
 
     def on_time(self, now: float, running: bool) -> None:
@@ -75,13 +75,13 @@ class Warden:
             self._used["joules"] += max(0.0, joules - self._joules)
         self._joules = joules
 
-    def spent(self) -> str:
-        """The first limit of the day that is reached, for a person; '' if none is."""
+    def spent(self) -> str | None:
+        """The first limit of the day that is reached, for a person; None if none is."""
         for name, used in self._used.items():
             limit = getattr(self._policy.day, name)
             if limit is not None and used >= limit * (1 - 1e-9):
                 return f"this node has used its daily limit of {limit:g} {name} (policy.day in its agent's configuration)"
-        return ""
+        return None
 
     @property
     def renews_at(self) -> float:
@@ -154,8 +154,8 @@ class Supervisor:
         self.warden = Warden(node, limits.policy)
         self.files: FileCache | None = None
         """Set by the core when a job first names a file."""
-        self.month_refusal = ""
-        """Why only serving goes on; '' while the month's bytes are not used up."""
+        self.month_refusal: str | None = None
+        """Why only serving goes on; None while the month's bytes are not used up."""
         self.draining = False
         self.leaving = False
         self.exited = False
@@ -244,8 +244,8 @@ class Supervisor:
         self._reconcile(now)
         return news
 
-    def on_month(self, refusal: str, now: float) -> None:
-        """The month's bytes are used up, or with '' a new month has begun."""
+    def on_month(self, refusal: str | None, now: float) -> None:
+        """The month's bytes are used up, or with None a new month has begun."""
         for slot in self.slots.values():
             if self.month_refusal and slot.reason == self.month_refusal:
                 slot.retry_at = 0.0
@@ -424,11 +424,11 @@ class Supervisor:
                 continue
             self._start(slot, slot.desired, now)
 
-    def _over_month(self, slot: Slot) -> str:
-        return "" if slot.serves else self.month_refusal
+    def _over_month(self, slot: Slot) -> str | None:
+        return None if slot.serves else self.month_refusal
 
-    def _blocked(self, slot: Slot, now: float) -> tuple[str, bool]:
-        """(reason for which this job cannot start now, or ''; True if waiting does not help)."""
+    def _blocked(self, slot: Slot, now: float) -> tuple[str | None, bool]:
+        """(reason for which this job cannot start now, or None; True if waiting does not help)."""
         others = [other for other in self.slots.values() if other is not slot and (other.running or self._keeps_place(other, now))]
         need, limit = memory_need_mb(slot.desired), self.limits.memory_mb
         if limit and need > limit:
@@ -441,7 +441,7 @@ class Supervisor:
         need, used = memory_need_mb(slot.desired, shared), sum(memory_need_mb(other.desired, shared) for other in others)
         if limit and used + need > limit:
             return f"waits for memory: needs {need} MB, {max(0, limit - used)} of {limit} MB are free (memory_mb)", False
-        return self.files.blocked(slot.desired) if self.files is not None and slot.desired is not None else ("", False)
+        return self.files.blocked(slot.desired) if self.files is not None and slot.desired is not None else (None, False)
 
     def _lacking(self, slot: Slot) -> tuple[FileState, ...]:
         return self.files.lacking(slot.desired.all_files) if self.files is not None and slot.desired is not None else ()

@@ -249,7 +249,7 @@ class _Worker:
         self._ours, self._theirs = socket.socketpair()
         self._process: Process | None = None
         self._gone = threading.Event()
-        self._nonsense = ""
+        self._nonsense: str | None = None
         self._runs_user_code = False
         self._last_lines: deque[str] = deque(maxlen=LAST_LINES)
         self.pid = 0

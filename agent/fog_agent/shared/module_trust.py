@@ -24,29 +24,29 @@ class ModuleTrust(Struct, frozen=True, forbid_unknown_fields=True):
     digests: tuple[FileDigest, ...] = ()
     """The digests of single projects and modules that may run, whether or not they are signed."""
 
-    def refusal(self, module: ShippedModule, verify: bool = True) -> str:
-        """Why a file with the module's digest may not run; '' if it may.
+    def refusal(self, module: ShippedModule, verify: bool = True) -> str | None:
+        """Why a file with the module's digest may not run; None if it may.
 
         verify: check the signature, which imports cryptography (ConfigError without it). The daemon leaves that to the worker.
         """
         if module.file.digest in self.digests:
-            return ""
+            return None
         if not module.key:
             return f"module {module.title} is unsigned, and this node does not trust its digest ({WHERE})"
         if not any(line.startswith(module.key) for line in self.keys):
             return f"module {module.title} is signed by a key that this node does not trust, {module.key} ({WHERE})"
         if verify and not is_signed(module):
             return f"module {module.title} does not match its signature: file, name or factory were altered after signing; push it again"
-        return ""
+        return None
 
-    def project_refusal(self, project: ShippedProject, verify: bool = True) -> str:
-        """Why a project may not run; '' if it may. verify: as for `refusal`."""
+    def project_refusal(self, project: ShippedProject, verify: bool = True) -> str | None:
+        """Why a project may not run; None if it may. verify: as for `refusal`."""
         if project.digest in self.digests:
-            return ""
+            return None
         if not project.key:
             return f"project {project.title} is unsigned; submit it signed, or add {project.digest} to the node's digests ({WHERE})"
         if not any(line.startswith(project.key) for line in self.keys):
             return f"project {project.title} is signed by a key that this node does not trust; add {project.key} to its keys ({WHERE})"
         if verify and not is_signed(project):
             return f"project {project.title} does not match its signature: code or entry point were altered after signing; submit it again"
-        return ""
+        return None

@@ -112,30 +112,30 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     training: TrainingPolicy = TrainingPolicy()
     """When training on this node pauses or slows down. Serving goes on."""
 
-    def refusal(self, node: str, desired: DesiredJob) -> str:
-        """The first reason for which the job may not run on this node as it is placed now; '' if it may."""
+    def refusal(self, node: str, desired: DesiredJob) -> str | None:
+        """The first reason for which the job may not run on this node as it is placed now; None if it may."""
         if why := self._name_refusal(desired.user, desired.job, _section(desired.spec, "method").get("name")):
             return why
         if why := self._module_refusal(node, desired) or self._chain_refusal(node, desired) or self._privacy_refusal(node, desired):
             return why
-        return self._row_refusal(node, desired) if self.rows != RowPolicies() and _section(desired.spec, "privacy").get("share_samples") else ""
+        return self._row_refusal(node, desired) if self.rows != RowPolicies() and _section(desired.spec, "privacy").get("share_samples") else None
 
-    def stats_refusal(self, user: str, data: str = "") -> str:
-        """Why the user gets no statistics of the node's data sets; '' if it does. The query counts as a job whose name and method are `stats`."""
+    def stats_refusal(self, user: str, data: str = "") -> str | None:
+        """Why the user gets no statistics of the node's data sets; None if it does. The query counts as a job whose name and method are `stats`."""
         if data in self.privacy_budgets:
             return f"data set {data} has a privacy budget, and statistics would get no noise ({HEADS})"
         return f"this node withholds data_stats ({HEADS})" if "data_stats" in self.withhold else self._name_refusal(user, "stats", "stats")
 
-    def _name_refusal(self, user: str, job: str, method: object) -> str:
+    def _name_refusal(self, user: str, job: str, method: object) -> str | None:
         if self.operators is not None and user not in self.operators:
             return f"this node accepts no jobs from {printable(user or 'unknown', 64)} (operators: {_list(self.operators)}; {HEADS})"
         if self.jobs is not None and not any(fnmatchcase(job, pattern) for pattern in self.jobs):
             return f"this node accepts only jobs named {_list(self.jobs)} ({HEADS})"
         if self.methods is not None and method not in self.methods:
             return f"this node accepts only jobs with the methods {_list(self.methods)} ({HEADS})"
-        return ""
+        return None
 
-    def _module_refusal(self, node: str, desired: DesiredJob) -> str:
+    def _module_refusal(self, node: str, desired: DesiredJob) -> str | None:
         try:
             modules, projects = pinned_modules(desired.spec), job_projects(desired.spec)
         except ConfigError as error:
@@ -145,9 +145,9 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             if project is not None and (why := self.modules.project_refusal(project, verify=False)):
                 return f"{STRATEGY_BARRED}: {why}" if section == "strategy" else why
         needed = (modules[group] for group in groups_on(desired.placement.tasks, node) if group in modules)
-        return next((why for module in needed if (why := self.modules.refusal(module, verify=False))), "")
+        return next((why for module in needed if (why := self.modules.refusal(module, verify=False))), None)
 
-    def _privacy_refusal(self, node: str, desired: DesiredJob) -> str:
+    def _privacy_refusal(self, node: str, desired: DesiredJob) -> str | None:
         """The worker compares the job with what is left of a budget, once it knows the number of rows."""
         spec, tasks = desired.spec, [peer for peer in desired.placement.tasks if peer.node == node]
         privacy, data, model = (_section(spec, name) for name in ("privacy", "data", "model"))
@@ -155,7 +155,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         if self.secure_aggregation and trains and privacy.get("secure_aggregation", False) is False:
             return f"this node trains only with secure aggregation; add `privacy: {{secure_aggregation: true}}` to the job ({HEADS})"
         if not self.privacy_budgets or desired.deployment is not None:
-            return ""
+            return None
         views = [_section(holder, "views") for holder in (data, _section(spec, "method"))]
         named = [
             data.get("name", "digits"),
@@ -166,8 +166,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         if trains and "retrain" in spec and not runs_code and named[0] not in self.privacy_budgets:
             return f"captured examples count against a privacy budget here; set data.name to one of {_list((*self.privacy_budgets,))} ({HEADS})"
         if (name := next((name for name in self.privacy_budgets if runs_code or name in named), None)) is None:
-            return ""
-        evaluation, remedy = _section(spec, "evaluation"), ""
+            return None
+        evaluation, remedy = _section(spec, "evaluation"), None
         evaluates = any(peer.role == "rater" or (peer.task == desired.placement.root and evaluation.get("by", "root") == "root") for peer in tasks)
         if "registry" in model:
             remedy = "an export measures rows without noise, so choose another node"
@@ -177,12 +177,12 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             remedy = "set data.local: true, because a partition lets one row move others"
         elif evaluates and evaluation.get("where", "central") == "central":
             remedy = "a central evaluation has no noise, so place it on another node, or set `evaluation: {where: federated}`"
-        return remedy and f"data set {name} has a privacy budget ({HEADS}); {remedy}"
+        return None if remedy is None else f"data set {name} has a privacy budget ({HEADS}); {remedy}"
 
-    def _chain_refusal(self, node: str, desired: DesiredJob) -> str:
+    def _chain_refusal(self, node: str, desired: DesiredJob) -> str | None:
         """Why requests may not take the way that the coordinator has chosen for them. It knows the policy, and chooses no such way."""
         if desired.deployment is None or self.rows == RowPolicies():
-            return ""
+            return None
         own = self.with_right(True)
         sharers = {peer.task: Sharer(peer.node, peer.site, own if peer.node == node else RowTerms()) for peer in desired.placement.tasks}
         chains = [chain for release in desired.deployment.releases if release.split is not None for chain in release.split.chains]
@@ -191,15 +191,15 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             entry, receiver = sharers.get(own_entry or chain.entry, Sharer("", "")), sharers.get(hop.task, Sharer("", ""))
             if why := request_refusal(entry, self.rows if entry.node == node else RowPolicies(), receiver, inputs=hop.first == 0):
                 return f"{'activations' if hop.first else 'inputs'} of {entry.node or chain.entry} may not go to {receiver.node or hop.task}: {why}"
-        return ""
+        return None
 
-    def _row_refusal(self, node: str, desired: DesiredJob) -> str:
+    def _row_refusal(self, node: str, desired: DesiredJob) -> str | None:
         """Why rows may not move as the job needs it. Where they move by pairs of nodes, the job does without the pairs that are refused."""
         from fog_learning.job.sections import Data
 
         data = msgspec.convert(_section(desired.spec, "data"), Data)
         if data.moves:
-            return ""
+            return None
         own = self.of(data.name)
         places = dict(_places(desired))
 
@@ -210,7 +210,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         for sender, receiver in ((sender, receiver) for receiver in _gather(desired) for sender in owners if node in (sender, receiver)):
             if why := row_refusal(True, sharer(sender), sharer(receiver)):
                 return f"samples of {sender} may not go to {receiver}: {why}"
-        return ""
+        return None
 
     @property
     def max_bytes_per_s(self) -> float | None:

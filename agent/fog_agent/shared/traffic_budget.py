@@ -65,11 +65,11 @@ class TrafficCount:
             self.traffic = replace(traffic, day=today, day_bytes=0) if same_month else Traffic(today)
 
     @property
-    def refusal(self) -> str:
-        """Why the node neither trains nor downloads, for a person; '' while the month's limit is not reached."""
+    def refusal(self) -> str | None:
+        """Why the node neither trains nor downloads, for a person; None while the month's limit is not reached."""
         limit = self._limits.bytes
         if limit is None or self.traffic.month_bytes < limit:
-            return ""
+            return None
         renews = self._limits.renewal(self.traffic.day)
         return (
             f"this node has used its monthly limit of {limit / 1e6:g} MB, so it neither trains nor downloads until {renews}; "

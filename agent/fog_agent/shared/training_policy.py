@@ -81,7 +81,7 @@ class Governor:
         what = f"slowed to {policy.duty:.0%}" if policy.duty else "paused"
         return Throttle(policy.duty, f"training is {what}, because {why} (policy.training in its agent's configuration)")
 
-    def warning(self, gauges: Mapping[str, float]) -> str:
+    def warning(self, gauges: Mapping[str, float]) -> str | None:
         sensors = {"max_celsius": "temperature_celsius", "min_battery": "battery_ratio"}
         blind = [key for key, gauge in sensors.items() if getattr(self._policy, key) and gauge not in gauges]
-        return f"policy.training cannot apply {' and '.join(blind)}, because the node has no such sensor" if blind else ""
+        return f"policy.training cannot apply {' and '.join(blind)}, because the node has no such sensor" if blind else None

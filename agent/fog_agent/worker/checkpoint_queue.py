@@ -21,8 +21,8 @@ RETRY_S: Final = 2.0
 
 class CheckpointQueue:
     def __init__(self) -> None:
-        self.says = ""
-        """Reason for which the disk refuses Saves; '' while it takes them."""
+        self.says: str | None = None
+        """Reason for which the disk refuses Saves; None while it takes them."""
         self.retry_at: float | None = None
         self._own: list[Persist] = []
         self._copies: list[Persist] = []
@@ -43,7 +43,7 @@ class CheckpointQueue:
                 self._writing, self._copy_next = persist, False
                 return persist
             if self._copy:  # it may be the one that was refused
-                self.says, self._since, self._copy = "", None, False
+                self.says, self._since, self._copy = None, None, False
         return None
 
     def take_own(self) -> list[Persist]:
@@ -61,7 +61,7 @@ class CheckpointQueue:
         """The Save is on the disk, or never will be."""
         assert self._writing is not None
         if self._writing.replica or not self._copy:
-            self.says, self._since = "", None
+            self.says, self._since = None, None
         self._copy_next = bool(self._copies) and not self._writing.replica
         self._writing = None
 

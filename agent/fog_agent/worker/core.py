@@ -112,9 +112,9 @@ class WorkerCore:
         self._error_filter = ErrorFilter(setup)
         self._warnings: dict[str, str | None] = {}
         """A warning of the backend -> the form in which it leaves the node, if it may."""
-        self._yields = ""
-        self._unreached = ""
-        """Reason for which the last attempt to reach the broker failed; '' while it is reached."""
+        self._yields: str | None = None
+        self._unreached: str | None = None
+        """Reason for which the last attempt to reach the broker failed; None while it is reached."""
         self._max_payload = 0
         """Largest payload that the broker announces, in bytes; 0 = unknown."""
         self._denied: tuple[str, ...] = ()
@@ -236,8 +236,8 @@ class WorkerCore:
         assert self._door is not None
         self._door.reply(device, reply)
 
-    def on_throttle(self, why: str) -> None:
-        """why: training yields; '' if it does not."""
+    def on_throttle(self, why: str | None) -> None:
+        """why: training yields; None if it does not."""
         self._yields, self._urgent = why, True
 
     def on_congested(self) -> None:
@@ -326,7 +326,7 @@ class WorkerCore:
         host, self._max_payload = self._hosted, max_payload
         self._fit(host)
         host.on_connected(now)
-        self._unreached = ""
+        self._unreached = None
         if self.phase == "connecting":
             self._urgent = True
             self._effects.append(Note(f"ready job={self.setup.job}"))

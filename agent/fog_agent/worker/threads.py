@@ -233,7 +233,7 @@ class Worker:
                 core.on_assign(now, desired)
             case Throttle(duty, why):
                 self._pacer.set(duty)
-                core.on_throttle(why)
+                core.on_throttle(why or None)
             case LinkTerms():
                 self._link_terms = item
                 self._keep_link_terms()

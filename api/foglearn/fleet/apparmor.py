@@ -60,13 +60,13 @@ class Profile:
             write_whole(self.additions, before, secret=False)
             raise Refused(f"AppArmor confines mosquitto, and {self.file} cannot be loaded: {why}; correct that, and run this again")
 
-    def _load(self) -> str:
-        """Returns '', or the problem."""
+    def _load(self) -> str | None:
+        """Returns the problem, or None."""
         try:
             done = subprocess.run(["apparmor_parser", "-r", "-T", "-W", str(self.file)], check=False, capture_output=True, text=True)
         except OSError as error:
             return f"apparmor_parser: {error.strerror}"
-        return (" ".join(done.stderr.split()) or f"apparmor_parser ended with code {done.returncode}") if done.returncode else ""
+        return (" ".join(done.stderr.split()) or f"apparmor_parser ended with code {done.returncode}") if done.returncode else None
 
 
 def profile() -> Profile | None:

@@ -224,14 +224,14 @@ def _die_with(parent: int) -> Callable[[], None] | None:
     return before
 
 
-def _wait_ready(process: subprocess.Popen[bytes], port: int, tls: bool = False) -> str:
-    """Wait until the broker is ready; returns '', or the problem."""
+def _wait_ready(process: subprocess.Popen[bytes], port: int, tls: bool = False) -> str | None:
+    """Wait until the broker is ready; returns the problem, or None."""
     give_up = time.monotonic() + READY_S
     while time.monotonic() < give_up:
         if process.poll() is not None:
             return f"ended with code {process.returncode} before it was ready"
         if _listens(process.pid, port) and (tls or _answers(port)):
-            return ""
+            return None
         time.sleep(0.002)  # another process cannot be waited for, only polled
     return f"did not answer within {READY_S:.0f} s"
 

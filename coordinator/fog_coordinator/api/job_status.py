@@ -171,7 +171,7 @@ def status(core: Core, now: float, job: Job, after: int = 0) -> JobStatus:
         digest=job.digest,
         version=version.ref if (version := core.models.get(job.name, job.registered_as)) is not None else "",
         module=job.module,
-        heads_with_data=heads_with_data(job),
+        heads_with_data=heads_with_data(job) or "",
         rows_stay=rows_stay(job, core.registry) if job.state in PLACED else (),
         rows_moved=rows_moved(job, records),
     )

@@ -48,7 +48,7 @@ def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
 
 
 def node_troubles(core: Core, now: float, node: Node) -> list[str]:
-    too_old = cannot_seal(node.profile.version) if core.credentials.seals and not node.shut else ""
+    too_old = cannot_seal(node.profile.version) if core.credentials.seals and not node.shut else None
     return [*filter(None, [too_old]), *node.troubles(now), *core.enrolments.troubles(now, node)]
 
 
@@ -57,9 +57,9 @@ def clock_lead_s(core: Core, node: Node) -> float | None:
     return node.clock_offset_s - core.wall.offset_s if node.online and node.clock_offset_s is not None else None
 
 
-def _clock(core: Core, node: Node) -> str:
+def _clock(core: Core, node: Node) -> str | None:
     lead_s = clock_lead_s(core, node) or 0.0
-    return f"its clock is {lead_text(lead_s)} the coordinator's (see `fogctl doctor`)" if abs(lead_s) > AGREE_S else ""
+    return f"its clock is {lead_text(lead_s)} the coordinator's (see `fogctl doctor`)" if abs(lead_s) > AGREE_S else None
 
 
 def node_details(core: Core, now: float, node: Node) -> NodeDetails:

@@ -94,7 +94,7 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
         waits_for=tuple(sorted({busy[seat.node] for seat in job.seats if seat.node in busy})),
         unknown=tuple(sorted({seat.node for seat in job.seats if core.registry.get(seat.node) is None})),
         note=helped or _note(job),
-        heads_with_data=heads_with_data(job),
+        heads_with_data=heads_with_data(job) or "",
         rows_stay=rows_stay(job, core.registry),
         rows=row_places(job, file, core.registry) if file.data.arrive is not None else (),
         codecs=planned_codecs(job, file, core.registry),

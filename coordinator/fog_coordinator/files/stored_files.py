@@ -91,7 +91,7 @@ NOT_NAMED: Final = "file_not_named"
 class Sharing(Protocol):
     """The state of the store that coordinators share; see fog_coordinator.shell.shared_files."""
 
-    problem: str
+    problem: str | None
     damaged: frozenset[str]
 
     def is_shared(self, digest: str) -> bool: ...
@@ -120,10 +120,10 @@ class Holdings:
         return self.store.size(file.digest) == file.size_bytes and file.digest not in self._scrubber.damaged
 
     @property
-    def problem(self) -> str:
-        """Why no file can be added now; '' if one can."""
-        problem = self.sharing.problem if self.sharing is not None else ""
-        return problem and f"{problem}; until then jobs keep running, and their results wait"
+    def problem(self) -> str | None:
+        """Why no file can be added now; None if one can."""
+        problem = self.sharing.problem if self.sharing is not None else None
+        return f"{problem}; until then jobs keep running, and their results wait" if problem else None
 
     def troubles(self) -> list[str]:
         """For a person."""
@@ -141,7 +141,7 @@ class Holdings:
         """Let a session read a file. operator: of the certificate that has signed the request. FogError if that is not here."""
         size = self.store.size(digest)
         if size is None:
-            raise FogError(f"file {digest[:12]} is missing on the disk of the coordinator" + (self.problem and f", and {self.problem}"))
+            raise FogError(f"file {digest[:12]} is missing on the disk of the coordinator" + (f", and {self.problem}" if self.problem else ""))
         self._readers.pop(peer, None)
         self._readers[peer] = FileGrant((digest,), operator)
         if len(self._readers) > MOST_READERS:
@@ -162,7 +162,7 @@ class Holdings:
         if state.state != "stored" or self.sharing is None or self.sharing.is_shared(digest):
             return state
         why = self.sharing.problem
-        return UploadState(state="failed" if why else "receiving", have_bytes=state.have_bytes, why=why)
+        return UploadState(state="failed" if why else "receiving", have_bytes=state.have_bytes, why=why or "")
 
     def release(self, now: float, digests: Iterable[str]) -> None:
         """These files go with the next sweep, unless they are claimed."""

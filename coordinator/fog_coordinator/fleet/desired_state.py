@@ -328,7 +328,7 @@ class Desk:
             self._sent[node.node] = excerpts
         if content != node.told or node.node in self._renew:
             self._number += 1
-            node.number, node.unsent = self._number, ""
+            node.number, node.unsent = self._number, None
         self._renew.discard(node.node)
         node.told, node.told_at = content, now
         tables = tuple(self._job(now, job, node.node, confirmed.get(job.id)) for job in jobs)

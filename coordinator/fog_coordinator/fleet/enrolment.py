@@ -147,8 +147,8 @@ class Enrolments:
         unseen_s = max(0.0, self._wall.offset_s - ticket.offset_s)
         return replace(ticket, made_at=ticket.made_at - unseen_s, expires_at=ticket.expires_at - unseen_s, offset_s=ticket.offset_s + unseen_s)
 
-    def _bar(self, name: str) -> str:
-        """Why no node may have this name; '' if one may."""
+    def _bar(self, name: str) -> str | None:
+        """Why no node may have this name; None if one may."""
         record = self._fleet_state.registry.records.get(name)
         if name == COORDINATOR or name in self._operators or (record is not None and record.device):
             return f"{name!r} is the user of an operator, a device or the coordinator; a node needs a name of its own"

@@ -71,7 +71,8 @@ def admit(now: float, book: JobTable, registry: Registry, rules: Rules) -> Itera
             if job.adopted and (strangers := unadmitted(registry, (seat.node for seat in job.seats))):
                 job.state, job.why = WAITING, f"{listed(strangers)} must be admitted again (`fogctl node set`), or revoked"
         elif job.roster or chosen_slots(job, file, method, registry, taken):
-            job.state, job.why = place(job, file, method, registry, taken)
+            job.state, reason = place(job, file, method, registry, taken)
+            job.why = reason or ""
         for node in [*job.roster, *(seat.node for seat in job.seats)]:
             taken.setdefault(node, job.id)
         if (job.state, job.why) != (state, why):
@@ -92,7 +93,8 @@ def chosen_slots(job: Job, file: JobFile, method: Method, registry: Registry, ta
         return True
     matching, task = node_selection.matching(file.nodes, registry), slot_task(file, method)
     against = {node.node: refusals(node, task, job, {}) for node in matching}
-    job.roster, job.why = node_selection.roster(file.nodes, [node for node in matching if file.nodes.select.names or not against[node.node]], taken)
+    job.roster, why = node_selection.roster(file.nodes, [node for node in matching if file.nodes.select.names or not against[node.node]], taken)
+    job.why = why or ""
     if not job.roster:
         full = [name for name, reasons in against.items() if reasons and all(reason.kind == "memory" for reason in reasons)]
         shut = merged((name, reason.text) for name, reasons in against.items() for reason in reasons if reason.kind in ("record", "torch"))
@@ -106,9 +108,9 @@ def trial(file: JobFile, method: Method, registry: Registry, slots: Sequence[str
     job.roster, job.serving, job.sealed = list(slots), serving, registry.seals
     if method.serves:
         job.heed(file, method)
-        job.why = first_seats(job, file, method, registry, ())
+        job.why = first_seats(job, file, method, registry, ()) or ""
     elif job.roster or chosen_slots(job, file, method, registry, {}):
-        _, job.why = place(job, file, method, registry, {})
+        job.why = place(job, file, method, registry, {})[1] or ""
     return job
 
 
@@ -123,8 +125,8 @@ def placed(job: Job) -> str:
     return "preparing: " + "; ".join([*cut, *cloud, *data, *models])
 
 
-def place(job: Job, file: JobFile, method: Method, registry: Registry, taken: Mapping[str, str]) -> tuple[str, str]:
-    """Give all tasks seats if their nodes are free; returns (the job's new state, its reason to wait). taken: node -> job that has it."""
+def place(job: Job, file: JobFile, method: Method, registry: Registry, taken: Mapping[str, str]) -> tuple[str, str | None]:
+    """Give all tasks seats if their nodes are free; returns (the job's new state, its reason to wait or None). taken: node -> job that has it."""
     known = {node.node: node for node in registry}
     job.heed(file, method)
     if why := not_admitted(job, registry):
@@ -181,18 +183,18 @@ def place(job: Job, file: JobFile, method: Method, registry: Registry, taken: Ma
     job.seats = seats
     if file.topology == "auto":
         first_tree(job, file, registry, taken)
-    return PREPARING, ""
+    return PREPARING, None
 
 
-def not_admitted(job: Job, registry: Registry) -> str:
-    """Why nodes with data that the job names, seen or not, may not take part; '' if all may."""
+def not_admitted(job: Job, registry: Registry) -> str | None:
+    """Why nodes with data that the job names, seen or not, may not take part; None if all may."""
 
-    def against(name: str) -> str:
+    def against(name: str) -> str | None:
         if (node := registry.get(name)) is None:
             return registry.records.lack(name)
-        return node.shut or (lack.text if (lack := uncertified(node, job)) else "")
+        return node.shut or (lack.text if (lack := uncertified(node, job)) else None)
 
-    return "; ".join(merged((name, why) for name in job.roster if (why := against(name))))
+    return "; ".join(merged((name, why) for name in job.roster if (why := against(name)))) or None
 
 
 def mark_heirs(seats: Sequence[Seat], file: JobFile, method: Method) -> None:
@@ -204,12 +206,12 @@ def mark_heirs(seats: Sequence[Seat], file: JobFile, method: Method) -> None:
         seat.heir = seat.role in heritable and not seat.roams and bool(file.privacy.share_samples) and not file.data.local
 
 
-def _unfit_root(job: Job, file: JobFile, method: Method, known: Mapping[str, Node], taken: Mapping[str, str], named: str) -> str:
-    """Why the node that the user wants for the root cannot take it; '' if it can, is only busy, or none is named. Its memory: see by_cost."""
+def _unfit_root(job: Job, file: JobFile, method: Method, known: Mapping[str, Node], taken: Mapping[str, str], named: str) -> str | None:
+    """Why the node that the user wants for the root cannot take it; None if it can, is only busy, or none is named. Its memory: see by_cost."""
     task = TaskNeeds(method.root, "free", where=where_of(file, method.root))
     reasons = refusals(known[named], task, job, taken) if named else ()
     why = merged((named, reason.text) for reason in reasons if reason.kind != "busy")
-    return f"topology.parents: {'; '.join(why)}" if why else ""
+    return f"topology.parents: {'; '.join(why)}" if why else None
 
 
 def _open(
@@ -231,8 +233,8 @@ def _open(
 
 def _branches(
     job: Job, file: JobFile, registry: Registry, taken: Mapping[str, str], task: TaskNeeds, root: str, others: Mapping[str, Sequence[int]]
-) -> tuple[str, str, tree.Tree]:
-    """(state, reason to wait or '', the tree). task: needs of a head. others: node -> bytes of each task of the job there."""
+) -> tuple[str, str | None, tree.Tree]:
+    """(state, reason to wait or None, the tree). task: needs of a head. others: node -> bytes of each task of the job there."""
     known = {node.node: node for node in registry}
     asked = {name: replace(task, need=worker_bytes([*others.get(name, ()), task.need]) if task.need else 0) for name in known}
     against = {name: refusals(node, asked[name], job, taken) for name, node in known.items()}
@@ -244,9 +246,9 @@ def _branches(
     if file.given_topology.parents:
         unfit = {head.node: against.get(head.node) or refusals(known.get(head.node), task, job, taken) for head in branches.heads}
         why = merged((name, reason.text) for name, reasons in unfit.items() for reason in reasons)
-        return (WAITING, f"topology.parents: {'; '.join(why)}", branches) if why else (PREPARING, "", branches)
+        return (WAITING, f"topology.parents: {'; '.join(why)}", branches) if why else (PREPARING, None, branches)
     if not branches.lacking:
-        return PREPARING, "", branches
+        return PREPARING, None, branches
     tier, owners = branches.lacking.on, set(job.roster)
     asked_for = [name for name, node in known.items() if name != root and (name in owners if tier == tree.MEMBER else node.profile.tier == tier)]
     unfit = {name: against[name] for name in asked_for}

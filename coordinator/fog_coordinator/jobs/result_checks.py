@@ -31,16 +31,16 @@ def refusal(entry: Entry | None, task: str, node: str) -> str | None:
 
 def unfit(
     now: float, entry: Entry, why: str, numbers: Mapping[str, float], rounds: Iterable[RoundRecord], models: Mapping[int, Buffer | None]
-) -> str:
-    """Why a result is refused, for a person; '' if it fits. why: reason of a failed job. models: 0 -> the result's weights, an earlier round ->
+) -> str | None:
+    """Why a result is refused, for a person; None if it fits. why: reason of a failed job. models: 0 -> the result's weights, an earlier round ->
     those that the job keeps; None: they did not come."""
     records = list(rounds)
     found = _unfit_rounds(now, entry, {record.round for record in records}, whole=not why and not entry.job.stop)
     found = found or _unfit_numbers(entry, [numbers, *(record.numbers for record in records)])
-    return found or ("" if why else _unfit_models(entry, models))
+    return found or (None if why else _unfit_models(entry, models))
 
 
-def _unfit_rounds(now: float, entry: Entry, told: set[int], whole: bool) -> str:
+def _unfit_rounds(now: float, entry: Entry, told: set[int], whole: bool) -> str | None:
     """whole: the job ends because all its rounds are closed. A root may have lost the account of some rounds; it cannot have skipped them."""
     job, newest = entry.job, entry.history.newest
     if wrong := [number for number in told if not 0 <= number <= job.rounds]:
@@ -52,7 +52,7 @@ def _unfit_rounds(now: float, entry: Entry, told: set[int], whole: bool) -> str:
     lost = sum(number not in told for number in range(first, last))
     if lost and lost > _closed_since(now, entry):
         return f"it lacks {lost} of the rounds after round {newest}, and there was not enough time for that many"
-    return ""
+    return None
 
 
 def _closed_since(now: float, entry: Entry) -> float:
@@ -66,17 +66,17 @@ def _closed_since(now: float, entry: Entry) -> float:
     return SPURT * pace * (now - since)
 
 
-def _unfit_numbers(entry: Entry, rated: Iterable[Mapping[str, float]]) -> str:
+def _unfit_numbers(entry: Entry, rated: Iterable[Mapping[str, float]]) -> str | None:
     limits = {figure.name: figure.most for figure in entry.method.headline_of(entry.file) if figure.most is not None}
     for numbers in rated:
         for name, most in limits.items():
             figure = numbers.get(name, 0.0)
             if isfinite(figure) and figure > most:
                 return f"{name} is {figure:g}, more than {most:g}"
-    return ""
+    return None
 
 
-def _unfit_models(entry: Entry, models: Mapping[int, Buffer | None]) -> str:
+def _unfit_models(entry: Entry, models: Mapping[int, Buffer | None]) -> str | None:
     """Names, shapes and types of all tensors must be those of the model that the job's workers have built."""
     wanted = entry.job.layout if entry.method.gives_model else ""
     for number, content in models.items() if wanted else ():
@@ -89,4 +89,4 @@ def _unfit_models(entry: Entry, models: Mapping[int, Buffer | None]) -> str:
             return f"{name} cannot be read: {error}"
         if found != wanted:
             return f"{name} has different tensors from those of the job's workers"
-    return ""
+    return None

@@ -59,8 +59,8 @@ class Accept(Struct, frozen=True):
     """Call on_accepted, after the records before this effect are durable."""
 
     came: Came
-    refusal: str = ""
-    """Not '': the answer is a refusal for this reason. It waits too, because the state that it follows from is lost if a write fails."""
+    refusal: str | None = None
+    """If set, the answer is a refusal for this reason. It waits too, because the state that it follows from is lost if a write fails."""
 
 
 class Turned(Struct, frozen=True):
@@ -237,7 +237,7 @@ class Exchange:
 
     # -- inside ------------------------------------------------------------------------------
 
-    def _answer(self, came: Came, refusal: str = "") -> None:
+    def _answer(self, came: Came, refusal: str | None = None) -> None:
         self._collect()
         self._out.append(Accept(came, refusal))
 
@@ -255,7 +255,7 @@ class Exchange:
         own = {} if result.why else believed_models(entry, result.own or {}, came.weights, contents)
         return replace(result_files(entry.method, result, came.digest, contents), own=own)
 
-    def _misfit(self, now: float, came: Came) -> str:
+    def _misfit(self, now: float, came: Came) -> str | None:
         try:
             self._files_of(came)
         except WireError as error:

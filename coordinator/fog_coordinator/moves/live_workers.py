@@ -86,7 +86,7 @@ def why_not_live(now: float, job: Job, seat: Seat, node: Node | None) -> str:
         return printable(f"its worker {'ended' if worker.phase == 'exited' else 'cannot run'}: {'; '.join(worker.problems)}", 300)
     if node.is_restless(now):
         return "its worker restarts too often"
-    return printable(misfit(job, worker), 300) or "its worker restarts"
+    return printable(misfit(job, worker) or "its worker restarts", 300)
 
 
 def goes_on(job: Job, seat: Seat, node: Node | None) -> bool:

@@ -26,8 +26,8 @@ from fog_learning.job.sections import JobFile, Placing
 
 def spread(
     tasks: Sequence[FreeTask], open_to: Mapping[str, Sequence[Node]], data_nodes: Sequence[str], needs: Mapping[str, int], data_need: int
-) -> tuple[dict[str, Node], str]:
-    """(node of each free task, ''), or ({}, what is missing): each on the best node that is open to it, several of a tier side by side.
+) -> tuple[dict[str, Node], str | None]:
+    """(node of each free task, None), or ({}, what is missing): each on the best node that is open to it, several of a tier side by side.
 
     needs: role -> bytes of a worker; {} = memory does not count here. data_need: bytes of a worker with the data tasks of one of data_nodes;
     0 = unknown. A task that finds no room beside those placed before it makes all of them move together: exact up to MOST_ASSIGNMENTS
@@ -41,9 +41,9 @@ def spread(
             return {}, f"no node could run {task.task}"
         roomy = [node for node in open_nodes if there.fits({**chosen, task.task: node}, node)]
         if not roomy:
-            return (together, "") if (together := _together(tasks, open_to, there)) else ({}, there.lack(task, chosen, open_nodes))
+            return (together, None) if (together := _together(tasks, open_to, there)) else ({}, there.lack(task, chosen, open_nodes))
         chosen[task.task] = min(roomy, key=lambda node: rank(node, there.owned, tasks=sum(other.node == node.node for other in chosen.values())))
-    return chosen, ""
+    return chosen, None
 
 
 class _Rooms:
@@ -90,7 +90,7 @@ class Choice(Struct, frozen=True):
     plan: Plan | None = None
     """None: the costs of this method or model are not known."""
     runner_up: Plan | None = None
-    why: str = ""
+    why: str | None = None
 
 
 def choose(
@@ -125,7 +125,7 @@ def choose(
     owners = _roomy(places(roster, known), set(roster) if file.models else set())  # a plan knows the memory of the job's model only
     found = planner.plans(file, method, owners, _all(open_to), only=_names(open_to))
     if not found.plans:
-        if planner.is_automatic(file) or " needs " in found.why:
+        if planner.is_automatic(file) or (found.why is not None and " needs " in found.why):
             return Choice(why=found.why)
         return Choice(usual)
     best = found.plans[0]

@@ -347,9 +347,9 @@ def slot_task(file: JobFile, method: Method, group: str | None = None) -> TaskNe
     return TaskNeeds(max(roles, key=lambda name: needs.get(name, 0), default=""), "slot", worker_bytes(needs.get(name, 0) for name in roles))
 
 
-def short_of_memory(task: TaskNeeds, job: Job, registry: Registry, names: Collection[str]) -> str:
-    """Why none of these nodes has room for the task, with the numbers; '' if one has, or nothing is known."""
+def short_of_memory(task: TaskNeeds, job: Job, registry: Registry, names: Collection[str]) -> str | None:
+    """Why none of these nodes has room for the task, with the numbers; None if one has, or nothing is known."""
     found = [node for name in sorted(names) if (node := registry.get(name)) is not None]
     if not found or any(short(node, task, job) is None for node in found):
-        return ""
+        return None
     return planner.short_of_memory(task.role, task.need, [Place(node.node, node.facts) for node in found])

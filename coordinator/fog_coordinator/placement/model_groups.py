@@ -17,14 +17,14 @@ def group_on(file: JobFile, slot: int, name: str, node: Node | None) -> str:
     return group_of(file, slot, name, node.profile.tier, node.profile.site, node.labels)
 
 
-def ungrouped(file: JobFile, roster: Sequence[str], known: Mapping[str, Node]) -> str:
-    """Why the models cannot be given to these nodes; '' if they can."""
+def ungrouped(file: JobFile, roster: Sequence[str], known: Mapping[str, Node]) -> str | None:
+    """Why the models cannot be given to these nodes; None if they can."""
     if file.models is None:
-        return ""
+        return None
     asking = [name for name, group in file.models.items() if group.select.tier or group.select.site or group.select.labels]
     if asking and (unseen := [name for name in roster if name not in known]):
         return f"models.{asking[0]}.select needs tier, site and labels of {listed(unseen)}, which the coordinator has never seen"
     used = {group_on(file, slot, name, known.get(name)) for slot, name in enumerate(roster)}
     if empty := next((name for name in file.models if name not in used), ""):
         return f"models.{empty}.select selects none of the job's nodes ({listed(roster)}), or only those of an earlier group"
-    return ""
+    return None

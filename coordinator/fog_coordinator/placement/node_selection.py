@@ -28,16 +28,16 @@ def matching(nodes: Nodes, fleet: Iterable[Node]) -> list[Node]:
     ]
 
 
-def roster(nodes: Nodes, usable: Sequence[Node], busy: Collection[str]) -> tuple[list[str], str]:
-    """(node of each slot, ''), or ([], what is missing). usable: nodes that match `nodes` and may take a slot. Named ones need not be known."""
+def roster(nodes: Nodes, usable: Sequence[Node], busy: Collection[str]) -> tuple[list[str], str | None]:
+    """(node of each slot, None), or ([], what is missing). usable: nodes that match `nodes` and may take a slot. Named ones need not be known."""
     if nodes.select.names and nodes.count is None:
-        return list(nodes.select.names), ""
+        return list(nodes.select.names), None
     if nodes.count is None:
-        return ([node.node for node in usable], "") if usable else ([], f"no node online that is {described(nodes)}")
+        return ([node.node for node in usable], None) if usable else ([], f"no node online that is {described(nodes)}")
     if len(usable) < nodes.count:
         return [], f"{len(usable)} of {nodes.count} nodes that are {described(nodes)}"
     chosen = sorted(usable, key=lambda node: (not node.online, node.node in busy, node.node))
-    return sorted(node.node for node in chosen[: nodes.count]), ""
+    return sorted(node.node for node in chosen[: nodes.count]), None
 
 
 def described(nodes: Nodes) -> str:

@@ -275,13 +275,13 @@ def given(job: Job) -> Topology:
     return convert(section, Topology) if isinstance(section, dict) else Topology()
 
 
-def heads_with_data(job: Job) -> str:
-    """A sentence about nodes that the job names by their tier as heads, and that its `nodes.select` gives data too; '' without any."""
+def heads_with_data(job: Job) -> str | None:
+    """A sentence about nodes that the job names by their tier as heads, and that its `nodes.select` gives data too; None without any."""
     named = {layer.on for layer in given(job).layers or ()}
     owners = {seat.node: seat.tier for seat in job.seats if seat.slot >= 0}
     heads = {seat.node: seat.tier for seat in job.seats if seat.bound == "tree" and seat.tier in named and seat.node in owners}
     if not heads:
-        return ""
+        return None
     others = ", ".join(sorted(set(owners.values()) - named, key=rank))
     advice = f"; `nodes: {{select: {{tier: [{others}]}}}}` leaves them out" if others else ""
     return f"the heads of tier {' and '.join(sorted(set(heads.values())))} also have data and train ({len(heads)} of {len(owners)} nodes){advice}"

@@ -103,7 +103,7 @@ class Plan(Struct, frozen=True):
 class Planned(Struct, frozen=True):
     plans: tuple[Plan, ...] = ()
     """The best first."""
-    why: str = ""
+    why: str | None = None
     """Why there is none."""
 
 
@@ -223,7 +223,7 @@ def plans(
         return Planned(why=f"no node could run {tasks[0].task}" if tasks else "nothing is to be placed")
     table = _Table(file.placement or Placing(), options, data, tasks, tuple(roster), tuple(candidates), only or {})
     found = table.several(keep) if len(tasks) > 1 else table.single(keep)
-    return Planned(tuple(found), "" if found else table.memory_sentence())
+    return Planned(tuple(found), None if found else table.memory_sentence())
 
 
 class _Table:

@@ -25,8 +25,8 @@ from fog_learning.data.tables.columns import kinds_of
 from fog_learning.job.sections import Data
 
 
-def unequal(job: Job, registry: Registry) -> str:
-    """Reason for which the job's ready workers cannot train together; '' if they can."""
+def unequal(job: Job, registry: Registry) -> str | None:
+    """Reason for which the job's ready workers cannot train together; None if they can."""
     if "learner" in job.spec:
         return unequal_learners(job, registry)
     return _unequal_examples(job, registry) or _unequal_classes(job, registry) or _unequal_public(job, registry) or _unequal_weights(job, registry)
@@ -89,10 +89,10 @@ def note_scales(job: Job, registry: Registry, nodes: Iterable[str]) -> None:
         job.own_moments |= {name: each.moments for name, each in every if each.moments is not None}
 
 
-def misfit(job: Job, worker: WorkerState) -> str:
-    """Reason for which a worker that joined late cannot take part; '' if it can. It may return with other files."""
+def misfit(job: Job, worker: WorkerState) -> str | None:
+    """Reason for which a worker that joined late cannot take part; None if it can. It may return with other files."""
     if worker.phase != READY:  # it has not read its files yet
-        return ""
+        return None
     if "learner" in job.spec:
         return misfit_learner(job, worker)
     mine, theirs = worker.classes, job.classes
@@ -116,7 +116,7 @@ def misfit(job: Job, worker: WorkerState) -> str:
     return other_base(job, worker)
 
 
-def _misfit_examples(examples: ExampleSet, inputs: Inputs) -> str:
+def _misfit_examples(examples: ExampleSet, inputs: Inputs) -> str | None:
     """inputs: of the job."""
     same = inputs.of(examples.data)
     if same is None:
@@ -126,13 +126,13 @@ def _misfit_examples(examples: ExampleSet, inputs: Inputs) -> str:
     if (examples.shape, examples.features) == (same.raw_shape, same.features):
         kinds = zip(same.features, kinds_of(examples), kinds_of(same), strict=False)
         other = (f"its column {name} holds {own}s, but that of the job holds {common}s" for name, own, common in kinds if own != common)
-        return next((f"{text}; correct its files and restart its agent" for text in other), "")
+        return next((f"{text}; correct its files and restart its agent" for text in other), None)
     own, common = _formed(examples, same), _formed(same, examples)
     return f"its examples have {own}, but those of the job have {common}; give it the same columns and restart its agent"
 
 
-def _unequal_examples(job: Job, registry: Registry) -> str:
-    """'' if the nodes' examples of a data set have one form, and a scale for all of them is known."""
+def _unequal_examples(job: Job, registry: Registry) -> str | None:
+    """None if the nodes' examples of a data set have one form, and a scale for all of them is known."""
     sets = example_sets(job, registry)
     for name, examples in sets.items():
         if why := _unequal_forms(name or _data(job).name, examples):
@@ -142,10 +142,10 @@ def _unequal_examples(job: Job, registry: Registry) -> str:
             raw_inputs(job, sets)
     except ConfigError as error:
         return str(error)
-    return ""
+    return None
 
 
-def _unequal_forms(data: str, examples: Mapping[str, ExampleSet]) -> str:
+def _unequal_forms(data: str, examples: Mapping[str, ExampleSet]) -> str | None:
     forms = by_value({name: (each.shape, each.features) for name, each in examples.items()})
     if len(forms) > 1:
         every = [examples[nodes[0]] for nodes in forms]
@@ -169,11 +169,11 @@ def _unequal_forms(data: str, examples: Mapping[str, ExampleSet]) -> str:
     if len(usual) > 1:
         groups = "; ".join(f"{_have(nodes)} {'bytes' if examples[nodes[0]].shift else 'other values'}" for nodes in usual)
         return f"data set {data} is usually stored as bytes (0 to 255): {groups}; give every node the same files"
-    return ""
+    return None
 
 
-def _unequal_classes(job: Job, registry: Registry) -> str:
-    """'' if the labels of all nodes mean the same. Each node numbers words by itself, so all need the same words."""
+def _unequal_classes(job: Job, registry: Registry) -> str | None:
+    """None if the labels of all nodes mean the same. Each node numbers words by itself, so all need the same words."""
     classes = {name: worker.classes for name, worker in workers_of(job, registry).items() if worker.classes}
     outputs, meanings = (
         by_value({name: each.outputs for name, each in classes.items()}),
@@ -187,25 +187,25 @@ def _unequal_classes(job: Job, registry: Registry) -> str:
         return (
             f"the nodes' data has different numbers of classes: {groups}; set model.classes: {max(each.outputs for each in classes.values())} or more"
         )
-    return ""
+    return None
 
 
-def _unequal_public(job: Job, registry: Registry) -> str:
-    """'' if all nodes with data have the same public rows."""
+def _unequal_public(job: Job, registry: Registry) -> str | None:
+    """None if all nodes with data have the same public rows."""
     digests = {name: worker.classes.public for name, worker in workers_of(job, registry).items() if worker.classes}
     sets = by_value(digests)
     if len(sets) < 2:
-        return ""
+        return None
     groups = "; ".join(f"{_have(nodes)} {digests[nodes[0]] or 'none'}" for nodes in sets)
     return f"the samples of data.public are not the same on all nodes: {groups}; copy the files of one node to all"
 
 
-def _unequal_weights(job: Job, registry: Registry) -> str:
-    """'' if all nodes begin with the same weights."""
+def _unequal_weights(job: Job, registry: Registry) -> str | None:
+    """None if all nodes begin with the same weights."""
     digests = {name: worker.weights for name, worker in workers_of(job, registry).items()}
     files = by_value(digests)
     if len(files) < 2:
-        return ""
+        return None
     name = (job.spec.get("model") or {}).get("weights", "")
     groups = "; ".join(f"{_have(nodes)} {digests[nodes[0]] or 'none'}" for nodes in files)
     return f"model.weights {name} is not the same file on all nodes: {groups}; copy one of them to all"

@@ -38,12 +38,12 @@ def agree_on_base(job: Job, registry: Registry) -> str:
     return f"the frozen base {digest} is the same on all nodes: only the trained weights are sent"
 
 
-def other_base(job: Job, worker: WorkerState) -> str:
-    """Return why a worker that joined late lacks the job's frozen base, or '' if it has it."""
+def other_base(job: Job, worker: WorkerState) -> str | None:
+    """Return why a worker that joined late lacks the job's frozen base, or None if it has it."""
     if job.inputs is None or job.inputs.frozen is UNSET or worker.frozen == job.inputs.frozen:
-        return ""
+        return None
     if job.spec["method"].get("layers"):  # such a job leaves nothing out, and has the digest only for its result
-        return ""
+        return None
     return (
         f"its frozen base is {worker.frozen or 'unknown'}, but the job began with {job.inputs.frozen}; give it the same foglearn, module and "
         f"files and restart its agent. If it is another kind of processor, {SAME_BASE}, then submit again"

@@ -77,8 +77,8 @@ def _usual(reports: Mapping[str, Report]) -> Report:
     return reports[_groups(reports, lambda report: (report.form, report.base))[0][0]]
 
 
-def unequal_learners(job: Job, registry: Registry) -> str:
-    """Return why the ready workers cannot train together, or ''."""
+def unequal_learners(job: Job, registry: Registry) -> str | None:
+    """Return why the ready workers cannot train together, or None."""
     if not (reports := _reports(job, registry)):
         return "no node has reported which arrays the Learner shares"
     if len(groups := _groups(reports, lambda report: report.form)) > 1:
@@ -91,7 +91,7 @@ def unequal_learners(job: Job, registry: Registry) -> str:
     rows = [count for worker in _workers(job, registry).values() if worker.examples for count in worker.examples.rows.values()]
     if rows and not any(rows):
         return "num_examples is 0 on every node, so there is nothing to train on; check where the Learner looks for its data"
-    return ""
+    return None
 
 
 def agree_on_learner(job: Job, registry: Registry) -> None:
@@ -144,15 +144,15 @@ def _listed_versions(counts: Counter[str]) -> str:
     return text
 
 
-def misfit_learner(job: Job, worker: WorkerState) -> str:
-    """Return why a worker that joined late cannot take part, or ''."""
+def misfit_learner(job: Job, worker: WorkerState) -> str | None:
+    """Return why a worker that joined late cannot take part, or None."""
     if not worker.layout or not job.layout:
-        return ""
+        return None
     if worker.layout != job.layout:
         return f"its Learner shares different arrays from those with which the job began; {SAME_ARRAYS}, and restart its agent"
     if worker.weights != job.weights:
         return f"its frozen base is {worker.weights or 'none'}, but the job began with {job.weights or 'none'}; {SAME_BASE}, and restart its agent"
-    return ""
+    return None
 
 
 def learner_blocks(job: Job, file: JobFile, registry: Registry) -> tuple[BlockReport, ...]:

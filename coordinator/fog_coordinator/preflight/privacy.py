@@ -67,7 +67,7 @@ def _rows(job: Job, seat: Seat, registry: Registry) -> int:
     return 0 if examples is None else examples.rows.get(seat.slot, 0)
 
 
-def _unfit_cluster(job: Job, file: JobFile) -> str:
+def _unfit_cluster(job: Job, file: JobFile) -> str | None:
     clusters = {head: [seat.node for seat in cluster] for head, cluster in summing_clusters(job).items()}
     lowest = {seat.task for seat in job.seats if seat.bound == "tree" and seat.layer <= 1}
     for head, nodes in clusters.items():
@@ -75,4 +75,4 @@ def _unfit_cluster(job: Job, file: JobFile) -> str:
             return f"the cluster of {listed(nodes)} has fewer than the {SMALLEST_GROUP} nodes that a sum needs; add nodes to it, change `topology`, or use fedavg"
         if head not in lowest and (("compressed" in file.method and file.compression) or (not lowest and file.averaging.rule != "mean")):
             return f"`compression` and `aggregation` apply only above the lowest cluster heads, and {listed(nodes, 4)} have none; add a layer to `topology`"
-    return ""
+    return None

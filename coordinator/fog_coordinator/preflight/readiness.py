@@ -75,8 +75,8 @@ def preflight(job: Job, registry: Registry) -> tuple[list[Pending], list[str]]:
     return pending, problems
 
 
-def deserted(job: Job, registry: Registry) -> str:
-    """Why a running job cannot go on: the agents of all nodes with data have given its workers up. '' while one of them has not."""
+def deserted(job: Job, registry: Registry) -> str | None:
+    """Why a running job cannot go on: the agents of all nodes with data have given its workers up. None while one of them has not."""
     reasons: list[tuple[str, str]] = []
     for seat in job.seats:
         if seat.movable:
@@ -84,9 +84,9 @@ def deserted(job: Job, registry: Registry) -> str:
         node = registry.get(seat.node)
         worker = worker_of(job, node)
         if node is None or not node.online or worker is None or not worker.given_up:
-            return ""
+            return None
         reasons += [(node.node, text) for text in worker.problems]
-    return "; ".join(mistakes(reasons))
+    return "; ".join(mistakes(reasons)) or None
 
 
 def missing(now: float, job: Job, file: JobFile, pending: Iterable[Pending], rules: Rules) -> tuple[str, ...] | None:

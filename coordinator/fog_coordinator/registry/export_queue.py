@@ -49,9 +49,9 @@ class CheckQueue:
     def has(self, check: CheckModel) -> bool:
         return any((other.subject, other.claimed) == (check.subject, check.claimed) for other in self)
 
-    def failure(self, check: CheckModel) -> str:
-        """Why the same check has just failed; '' if it has not."""
-        return self._failures.get(check.subject, ("", 0.0))[0]
+    def failure(self, check: CheckModel) -> str | None:
+        """Why the same check has just failed; None if it has not."""
+        return self._failures.get(check.subject, (None, 0.0))[0]
 
     def add(self, check: CheckModel) -> None:
         """A check that waits already is not added again."""

@@ -155,11 +155,11 @@ def _train(core: Core, now: float, loop: Loop, cycle: Cycle, file: LoopFile) -> 
     return line
 
 
-def _export(core: Core, now: float, loop: Loop, version: ModelVersion, precision: Precision) -> str:
-    """Return what the export waits for; '' once it is there."""
+def _export(core: Core, now: float, loop: Loop, version: ModelVersion, precision: Precision) -> str | None:
+    """Return what the export waits for; None once it is there."""
     export = core.models.export(version, precision)
     if not isinstance(export, NoExport) or export.pending:
-        return export.why if isinstance(export, NoExport) else ""
+        return export.why if isinstance(export, NoExport) else None
     if precision == "float32" and not needs_torch(version):
         raise JobFailed(export.why)
     spec = export_file(version, precision)

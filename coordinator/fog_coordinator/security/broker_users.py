@@ -40,7 +40,7 @@ class BrokerUsers:
         """Users of the last batch."""
         self._due_at: float | None = None
         self._behind_since: float | None = None
-        self._error = ""
+        self._error: str | None = None
 
     def admit(self, user: str, kind: Literal["node", "device", "operator"]) -> None:
         """Give the user the topics of its kind, if this broker needs to be told. It lifts no bar."""
@@ -111,7 +111,7 @@ class BrokerUsers:
         if marks is None or (listing.error and not all(map(self.is_confirmed, changed))):
             self._error, self._due_at = listing.error, now + AGAIN_S
         else:
-            self._error, self._behind_since, self._due_at = "", None, now
+            self._error, self._behind_since, self._due_at = None, None, now
 
     @property
     def _batch(self) -> str:

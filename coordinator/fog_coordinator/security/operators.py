@@ -24,10 +24,10 @@ class Operators:
         """Whether an operator who may submit may change a job or a model of this owner."""
         return self.open or user == owner or self._roles.get(user) == "admin"
 
-    def refusal(self, user: str, verb: str, needs: OperatorRole, owner: str | None = None) -> str:
-        """Why this user may not ask for that, for a person; '' = it may. owner: the job's user, if the verb is only for that user and admins."""
+    def refusal(self, user: str, verb: str, needs: OperatorRole, owner: str | None = None) -> str | None:
+        """Why this user may not ask for that, for a person; None if it may. owner: the job's user, if the verb is only for that user and admins."""
         if self.open:
-            return ""
+            return None
         role = self._roles.get(user)
         if role is None:
             return f"user {user!r} is not an operator of this fleet; an admin can add it to `operators:` of the coordinator's configuration"
@@ -38,4 +38,4 @@ class Operators:
                 f"{verb}: the job belongs to {owner or 'an unknown operator'}; operator {user!r} may "
                 f"{'request this for' if needs == 'read' else 'change'} its own jobs only"
             )
-        return ""
+        return None

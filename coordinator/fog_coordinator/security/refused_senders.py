@@ -49,18 +49,18 @@ class Senders:
         sender = self._senders.get(name)
         return sender is not None and now < sender.until
 
-    def trouble(self, now: float, name: str) -> str:
-        """What was refused of a user, as a sentence for a person; '' if nothing was."""
+    def trouble(self, now: float, name: str) -> str | None:
+        """What was refused of a user, as a sentence for a person; None if nothing was."""
         sender = self._senders.get(name)
         if sender is None:
-            return ""
+            return None
         if now < sender.until:
             return f"is ignored for another {sender.until - now:.0f} s: its messages caused internal errors in the coordinator, see its log"
         return f"{sender.refused} of its messages were refused, the last one as {sender.reason}"
 
     def troubles(self, now: float) -> list[tuple[str, str]]:
         """(user, sentence) by name."""
-        return [(name, self.trouble(now, name)) for name in sorted(self._senders)]
+        return [(name, text) for name in sorted(self._senders) if (text := self.trouble(now, name)) is not None]
 
     def _at(self, name: str) -> Standing:
         sender = self._senders.pop(name, None) or Standing()

@@ -50,10 +50,10 @@ class Revocations:
         """The operator who has revoked a revoked name."""
         return self._standings[name].revoked_by
 
-    def refusal(self, name: str) -> str:
-        """Why the name cannot be used, for a person; '' if it can."""
+    def refusal(self, name: str) -> str | None:
+        """Why the name cannot be used, for a person; None if it can."""
         if name not in self._revoked:
-            return ""
+            return None
         return f"{name} was revoked by {self.revoker(name)}, and its old certificate would pass for a new one; choose another name"
 
     def issued(self, holder: Holder) -> None:

@@ -24,7 +24,7 @@ class UserListing(Struct, frozen=True):
     batch: str
     marks: dict[str, str] | None
     """User -> its mark, as in UserChange; None: the users could not be listed."""
-    error: str = ""
+    error: str | None = None
 
 
 class UserDirectory(Protocol):
@@ -71,7 +71,7 @@ class DynamicSecurity:
             return UserListing("", None)
         marks = {client.username: client.textname if client.disabled == (client.textname == BARRED) else "?" for client in listing.clients}
         errors = [each.error for each in responses if each.error and each.command.startswith("create") and "exists" not in each.error]
-        return UserListing(responses[-1].correlation_data, marks, ascii(errors[0][:100]) if errors else "")
+        return UserListing(responses[-1].correlation_data, marks, ascii(errors[0][:100]) if errors else None)
 
 
 class _Client(Struct):
@@ -86,7 +86,7 @@ class _Listing(Struct):
 
 class _Response(Struct, rename="camel"):
     command: str = ""
-    error: str = ""
+    error: str | None = None
     correlation_data: str = ""
     data: _Listing | None = None
 

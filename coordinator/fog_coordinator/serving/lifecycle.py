@@ -59,7 +59,7 @@ def admit_services(now: float, fleet_state: FleetState) -> Iterator[tuple[Job, s
         if job.serving is None:
             state, why = QUEUED, f"{entry.file.model['registry']} is being exported"
         else:
-            why = cut(first_seats(job, entry.file, entry.method, fleet_state.registry, [other.job for other in fleet_state.book.placed]))
+            why = cut(first_seats(job, entry.file, entry.method, fleet_state.registry, [other.job for other in fleet_state.book.placed]) or "")
             state = WAITING if why else PREPARING
         if (state, why) != (job.state, job.why):
             job.state, job.why, job.since = state, why, job.since if state == job.state else now

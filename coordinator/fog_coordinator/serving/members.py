@@ -35,14 +35,14 @@ def applicants(job: Job, file: JobFile, method: Method, nodes: Iterable[Node], j
     return [(node, against(node)) for node in node_selection.matching(file.nodes, nodes) if not job.seating.on(node.node)]
 
 
-def first_seats(job: Job, file: JobFile, method: Method, registry: Registry, jobs: Sequence[Job]) -> str:
-    """Seat the nodes with which the job begins, or goes on after a pause; returns why there is none, or ''."""
+def first_seats(job: Job, file: JobFile, method: Method, registry: Registry, jobs: Sequence[Job]) -> str | None:
+    """Seat the nodes with which the job begins, or goes on after a pause; returns why there is none, or None."""
     drop_seats(job, [seat.node for seat in job.seats])
     nodes = applicants(job, file, method, registry, jobs)
     for node in [node for node, reasons in nodes if not reasons][: file.nodes.count]:
         _seat(job, node, method, jobs)
     reasons = merged((node.node, reason.text) for node, reasons in nodes for reason in reasons)
-    return "" if job.seats else "; ".join(reasons) or f"no node is known that is {node_selection.described(file.nodes)}"
+    return None if job.seats else "; ".join(reasons) or f"no node is known that is {node_selection.described(file.nodes)}"
 
 
 def review(now: float, entry: Entry, nodes: Iterable[Node], fleet_state: FleetState) -> None:

@@ -84,8 +84,8 @@ class HelperPool:
         tiers = [nsmallest(most, (node for node in nodes if not self.refusal(entry, node)), key=rank) for nodes in self._tiers(entry)]
         return [node for node in chain.from_iterable(zip_longest(*tiers)) if node is not None][:most]
 
-    def refusal(self, entry: Node, node: Node) -> str:
-        """Why the node does not help the entry now; '' if it does."""
+    def refusal(self, entry: Node, node: Node) -> str | None:
+        """Why the node does not help the entry now; None if it does."""
         seats = self._job.seating.on(node.node)
         if self._registry.get(node.node) is not node or any(seat.slot >= 0 for seat in seats):  # since the pool was made
             return "has left the fleet, or is an entry"
@@ -96,17 +96,17 @@ class HelperPool:
             return reasons[0].text
         return self.forbids(entry, node, inputs=True) and self.forbids(entry, node, inputs=False)
 
-    def misplaced(self, entry: Node, node: Node) -> str:
-        """Why a helper is not one for this entry any more, after `node set` on one of the two; '' if it is."""
+    def misplaced(self, entry: Node, node: Node) -> str | None:
+        """Why a helper is not one for this entry any more, after `node set` on one of the two; None if it is."""
         if node.node in self.entries:
             return "is selected as an entry"
         tier, near = node.profile.tier, node.profile.site == entry.profile.site
         if self._named or (TIERS.index(tier) > TIERS.index(entry.profile.tier) and (near or tier in FOR_ALL_SITES)):
-            return ""
+            return None
         return "is not of a higher tier than the entry, or is in another site"
 
-    def forbids(self, entry: Node, node: Node, inputs: bool) -> str:
-        """Why the node may not see the entry's inputs, or its activations, whether or not it is there; '' if it may."""
+    def forbids(self, entry: Node, node: Node, inputs: bool) -> str | None:
+        """Why the node may not see the entry's inputs, or its activations, whether or not it is there; None if it may."""
         if (bar := barred(node, self._role, "free", self._job)) is not None:
             return bar.text
         if not admits(self._where, node):

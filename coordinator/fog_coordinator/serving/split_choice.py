@@ -106,7 +106,7 @@ class CutChooser:
         tasks = self._in_order({*shortlist, *(present.tasks[1:] if present is not None else ())})
         troubles = {task: why for task in tasks if (why := self._trouble(task, served))}
         prices = self._prices(served, [task for task in tasks if task not in troubles])
-        best, broken = prices.best(), "" if present is None else self._forbids(present) or self._named(present, troubles)
+        best, broken = prices.best(), None if present is None else self._forbids(present) or self._named(present, troubles)
         measured = choice.measured or self._now >= choice.since + MEASURE_S or self._is_measured(served, shortlist)
         if present is None or broken:
             if not measured and self._cutting.plan.cut == AUTO and self._cutting.holds_all(self._task, served.export):
@@ -130,7 +130,7 @@ class CutChooser:
             choice.predicted = min(cost.seconds, LARGEST), min(cost.joules, LARGEST), min(cost.bytes, LARGEST)
             self.compute_s = self.compute_s or prices.compute_s(choice.chain)
 
-    def _change(self, choice: CutChoice, served: ServedVersion, chain: SegmentChain | None, why: str) -> None:
+    def _change(self, choice: CutChoice, served: ServedVersion, chain: SegmentChain | None, why: str | None) -> None:
         if chain != choice.chain:
             way = "has no chain" if chain is None else f"runs {chain_text(self._job, chain, served.export)}"
             self.lines.append(f"{self._serving.model}:{served.version} of {self._node.node} {way}{f': {why}' if why else ''}")
@@ -175,22 +175,22 @@ class CutChooser:
                 return False
         return bool(self._cuts.versions[served.version].chain) or len(tasks) > 1
 
-    def _trouble(self, task: str, served: ServedVersion) -> str:
-        """Why a segment cannot be used for the version now."""
+    def _trouble(self, task: str, served: ServedVersion) -> str | None:
+        """Why a segment cannot be used for the version now; None if it can."""
         node, seat = self._node_of(task), self._job.seat(task)
         if why := self._pool.refusal(self._node, node) or self._failure(task, served.version):
             return why
         ended = (worker := node.workers.get(self._job.id)) is not None and worker.phase == "exited"
-        return "" if seat is not None and seat.incarnation else "its worker has ended" if ended else STARTING
+        return None if seat is not None and seat.incarnation else "its worker has ended" if ended else STARTING
 
-    def _failure(self, task: str, version: int) -> str:
-        """Why a segment cannot get or load the version, by its report or by a recent one; '' if it can."""
+    def _failure(self, task: str, version: int) -> str | None:
+        """Why a segment cannot get or load the version, by its report or by a recent one; None if it can."""
         node, seat, failures = self._node_of(task), self._job.seat(task), self._cutting.failures
         state, trial = serving_state(self._job, node), (self._serving.attempt, 0 if seat is None else seat.incarnation)
         if state is not None and state.attempt == trial[0] and (why := failed_versions(self._job, node).get(version)) is not None:
             failures[task, version] = HelperFailure(why or "no reason given", self._now + RETRY_S, trial)
         failure = failures.get((task, version))
-        return failure.why if failure is not None and failure.trial == trial and self._now < failure.until else ""
+        return failure.why if failure is not None and failure.trial == trial and self._now < failure.until else None
 
     def _may_return(self, chain: SegmentChain, served: ServedVersion) -> bool:
         """Whether a broken chain is only waiting for a node or a worker."""
@@ -198,11 +198,11 @@ class CutChooser:
         going = any(node.leaving or self._pool.misplaced(self._node, node) for node in nodes.values())
         return not (going or self._forbids(chain) or any(self._failure(task, served.version) for task in nodes))
 
-    def _forbids(self, chain: SegmentChain) -> str:
+    def _forbids(self, chain: SegmentChain) -> str | None:
         return self._named(chain, {hop.task: self._pool.forbids(self._node, self._node_of(hop.task), hop.first == 0) for hop in chain.hops})
 
-    def _named(self, chain: SegmentChain, troubles: Mapping[str, str]) -> str:
-        return next((f"{self._node_of(task).node}: {printable(troubles[task], 300)}" for task in chain.tasks if troubles.get(task)), "")
+    def _named(self, chain: SegmentChain, troubles: Mapping[str, str | None]) -> str | None:
+        return next((f"{self._node_of(task).node}: {printable(why, 300)}" for task in chain.tasks if (why := troubles.get(task))), None)
 
     def _why_none(self, tasks: list[str], troubles: Mapping[str, str]) -> str:
         plan, reasons = self._cutting.plan, merged((self._node_of(task).node, why) for task, why in troubles.items())

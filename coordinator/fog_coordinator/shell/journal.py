@@ -88,8 +88,8 @@ class Journal:
         self._copies, self._url, self._shown = copies, url, without_password(url)
         self._unwritten: dict[str, str] = {}
         self._refused_bytes, self.clock = 0, 0.0
-        self.problem = ""
-        """Not '': the disk was too full to note this start. The journal can only be read until `probe` succeeds."""
+        self.problem: str | None = None
+        """Set if the disk was too full to note this start. The journal can only be read until `probe` succeeds."""
         try:
             self._engine: Engine = create_engine(url) if lease is None else create_engine(url, lease.name, pool_pre_ping=True)
             if self._engine.dialect.name == "sqlite":
@@ -170,7 +170,7 @@ class Journal:
         try:
             if self.problem:
                 self._begin()
-                self.problem = ""
+                self.problem = None
             with self._transaction() as connection:
                 connection.execute(sql.delete(_BALLAST))
                 connection.execute(sql.insert(_BALLAST).values(number=0, body=b"\xff" * (BALLAST_BYTES + self._refused_bytes)))

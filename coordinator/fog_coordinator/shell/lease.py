@@ -45,7 +45,8 @@ class Lease:
         """Also of this holder's sessions at the database."""
         self.leader = ""
         """The machine that held the lease at the last `acquire`."""
-        self._url, self._valid_until, self._lost, self._error = url, 0.0, False, ""
+        self._url, self._valid_until, self._lost = url, 0.0, False
+        self._error: str | None = None
         self._tried, self._closed = threading.Condition(), threading.Event()
         self._thread = threading.Thread(target=self._keep, name="lease", daemon=True)
         try:
@@ -76,14 +77,18 @@ class Lease:
     def is_held(self) -> bool:
         return not self._lost and time.monotonic() < self._valid_until
 
-    def problem(self) -> str:
-        """Why this coordinator may not act; '' if it may. After a pause of the process it waits for the database's verdict. LeaseLost."""
+    def problem(self) -> str | None:
+        """Why this coordinator may not act; None if it may. After a pause of the process it waits for the database's verdict. LeaseLost."""
         with self._tried:
             if not self._tried.wait_for(lambda: self.is_held() or self._lost or self._error, 3 * RENEW_S):
                 self._error = "no answer"
         if self._lost:
             raise LeaseLost
-        return "" if self.is_held() else f"the coordinator's journal {without_password(self._url)} is away ({self._error}); bring PostgreSQL back"
+        return (
+            None
+            if self.is_held()
+            else f"the coordinator's journal {without_password(self._url)} is away ({self._error or ''}); bring PostgreSQL back"
+        )
 
     def fence(self, connection: sql.Connection) -> None:
         """Begin a transaction with this: nobody takes over before it ends. LeaseLost if somebody has."""
@@ -114,7 +119,7 @@ class Lease:
                 with self._engine.connect() as connection:
                     if not self._extend(connection, _LEASE.c.holder == self.name, 0.0 if closed else LEASE_S):
                         self._lost = True
-                self._error = ""
+                self._error = None
             except SQLAlchemyError as error:
                 self._error = reason(error, self._url)
             with self._tried:

@@ -26,8 +26,8 @@ class Look(Struct, frozen=True):
     samples: Samples
     problems: tuple[str, ...]
     """Why the coordinator cannot do its work now; () = it is ready."""
-    failed: str = ""
-    """Not '': why there are no samples."""
+    failed: str | None = None
+    """Why there are no samples; None if nothing has failed."""
 
 
 class LookAsked:

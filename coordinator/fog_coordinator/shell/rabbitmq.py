@@ -78,14 +78,14 @@ class RabbitMQUsers:
 
     def run(self, batch: ChangeUsers) -> UserListing:
         """Perform a batch at the first node that answers. Raises nothing."""
-        why = ""
+        why = None
         for _ in range(len(self._endpoints)):
             broker, port = self._endpoints[0], self._config.port
             try:
                 with contextlib.closing(http.client.HTTPSConnection(broker.host, port, timeout=TIMEOUT_S, context=tls_context(broker))) as api:
                     errors = [error for change in batch.changes if (error := self._change(api, change))]
                     self._users = {user.name: user for user in msgspec.json.decode(self._call(api, "GET", "users"), type=list[_User])}
-                return UserListing(batch.batch, {name: self._mark(user) for name, user in self._users.items()}, "; ".join(errors[:3]))
+                return UserListing(batch.batch, {name: self._mark(user) for name, user in self._users.items()}, "; ".join(errors[:3]) or None)
             except (OSError, http.client.HTTPException, msgspec.DecodeError, FogError) as error:
                 words = str(error) if isinstance(error, FogError) else refusal(error, broker) or f"cannot be reached: {error}"
                 why = f"RabbitMQ's management API at {broker.host}:{port} {words}"
@@ -95,11 +95,11 @@ class RabbitMQUsers:
         return UserListing(batch.batch, None, why)
 
     def _work(self) -> None:
-        logged = ""
+        logged = None
         while True:
             batch, done = self._batches.get()
             listing = self.run(batch)
-            if listing.error not in ("", logged):  # operators may have no user yet with which to ask
+            if listing.error not in (None, logged):  # operators may have no user yet with which to ask
                 log.error("%s", listing.error)
             logged = listing.error
             done(listing)
@@ -109,8 +109,8 @@ class RabbitMQUsers:
         mark = " ".join(user.tags).replace("_", " ")
         return mark if mark == BARRED or self._config.password_hashes.get(user.name, user.password_hash) == user.password_hash else "?"
 
-    def _change(self, api: http.client.HTTPSConnection, change: UserChange) -> str:
-        """Returns why the user is left alone; '' once it is changed. The mark is written last, so that an interrupted change is repeated."""
+    def _change(self, api: http.client.HTTPSConnection, change: UserChange) -> str | None:
+        """Returns why the user is left alone; None once it is changed. The mark is written last, so that an interrupted change is repeated."""
         name, guest, old = quote(change.user, safe=""), change.guest, self._users.get(change.user, _User(""))
         if any(not tag.startswith("foglearn") for tag in old.tags):
             return f"RabbitMQ's user {change.user!r} has the tag {old.tags[0]!r}, so it is not one of the fleet's"
@@ -134,7 +134,7 @@ class RabbitMQUsers:
             self._call(api, "PUT", f"users/{name}", {**login, "tags": change.mark.replace(" ", "_")})
         else:
             self._call(api, "DELETE", f"users/{name}")
-        return ""
+        return None
 
     def _call(self, api: http.client.HTTPSConnection, method: str, path: str, body: object = None) -> bytes:
         if not self._leads():

@@ -120,8 +120,8 @@ class Service:
         self._joined = Connected()
         self._waiting: deque[Effect] = deque()
         self._retry_at: float | None = None
-        self._problem = ""
-        """Why the journal takes nothing; '' while it does."""
+        self._problem: str | None = None
+        """Why the journal takes nothing; None while it does."""
         self._unsaved: list[Came] = []
         self._unshared: dict[str, tuple[Came, set[str]]] = {}
         """Job -> its result, and the digests that the shared store must have before the job ends."""
@@ -243,7 +243,7 @@ class Service:
             self._broken = True
             self._sorry = self._exchange.drop(f"internal error in the coordinator: {text}; see its log")
 
-    def _renew(self, now: float, problem: str = "") -> None:
+    def _renew(self, now: float, problem: str | None = None) -> None:
         """Go on with a core from the journal, as after a crash. problem: why the journal takes nothing; the core then only answers questions.
 
         Nobody pays for the fault of an operator's question, which is answered with it.

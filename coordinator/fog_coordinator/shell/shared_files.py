@@ -36,8 +36,8 @@ class SharedFiles(FileFolder):
         self._local = FileFolder.under(state_dir)
         super().__init__(self._local.folder)
         self._store, self._leads = store, leads
-        self.problem = ""
-        """Why the store cannot be used; '' while it can."""
+        self.problem: str | None = None
+        """Why the store cannot be used; None while it can."""
         self.damaged: frozenset[str] = frozenset()
         """Files that are not copied, because their bytes do not match their digest."""
         self._sizes: dict[str, int] = {}
@@ -155,7 +155,7 @@ class SharedFiles(FileFolder):
             self._wake.clear()
             try:
                 self.sync()
-                problem = ""
+                problem = None
             except OSError as error:
                 problem = trouble(self._store, error)
             if problem != self.problem:

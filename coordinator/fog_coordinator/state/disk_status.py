@@ -13,8 +13,8 @@ from fog_common.wire.api.requests import OpenInference, Ping, Question
 class Storage:
     """Set by the shell."""
 
-    problem: str = ""
-    """What cannot be stored, where, and what to do; '' if all is well."""
+    problem: str | None = None
+    """What cannot be stored, where, and what to do; None if all is well."""
     writable: bool = True
     """False: the journal takes nothing, so the core decides nothing (fog_coordinator.messaging.read_only)."""
     readable: bool = True

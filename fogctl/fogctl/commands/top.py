@@ -59,14 +59,14 @@ def top(
 def _live(client: Client, body: Top, interval: float) -> None:
     from rich.live import Live
 
-    screen, trouble = with_rates(body, None), ""
+    screen, trouble = with_rates(body, None), None
     try:
         with Live(picture(screen, trouble), screen=True, auto_refresh=False) as live:
             while True:
                 live.update(picture(screen, trouble), refresh=True)
                 _wait(client, interval)
                 try:
-                    fresh, trouble = client.ask(ReadTop()), ""
+                    fresh, trouble = client.ask(ReadTop()), None
                 except Unreachable as error:  # the coordinator may restart: the last figures stay on the screen
                     trouble = f"{error}; trying again"
                     continue
@@ -196,14 +196,14 @@ def lines(screen: Screen) -> list[str]:
     return [line for line, _ in _styled(screen)]
 
 
-def picture(screen: Screen, trouble: str = "") -> RenderableType:
+def picture(screen: Screen, trouble: str | None = None) -> RenderableType:
     """The screen in colour. trouble: why its figures are old."""
     from rich.console import Group
 
     return Group(*(visible(part, style) for line, style in _styled(screen, trouble) for part in wrapped(line, screen_width())))
 
 
-def _styled(screen: Screen, trouble: str = "") -> Iterator[tuple[str, str]]:
+def _styled(screen: Screen, trouble: str | None = None) -> Iterator[tuple[str, str]]:
     """(line, its style)."""
     body = screen.body
     yield from ((line, "bold") for line in head(screen))

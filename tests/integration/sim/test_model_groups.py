@@ -107,7 +107,7 @@ def test_a_policy_refuses_the_shipped_module_of_the_nodes_group():
     job = spec(models={"own": {"select": {"slots": [1]}, "model": {"module": module}}})
     peers = (Peer("loner-0", "loner", 0, "a", "home", "edge"), Peer("loner-1", "loner", 1, "b", "home", "edge", model="own"))
     desired = DesiredJob("alone", job, Placement("alone", 1, "", peers))
-    assert Policy().refusal("a", desired) == ""
+    assert Policy().refusal("a", desired) is None
     assert "gait" in Policy().refusal("b", desired)
 
 

@@ -22,7 +22,7 @@ HOME, NOBODY = Circle(sites=("home",)), Circle()
 EDGE_CLOUD = (Hop("segment-edge", 0), Hop("segment-cloud", 2))
 
 
-def refusal(node: str, policy: Policy, hops: tuple[Hop, ...], entry: str = "entry-pi", where: str = "standby") -> str:
+def refusal(node: str, policy: Policy, hops: tuple[Hop, ...], entry: str = "entry-pi", where: str = "standby") -> str | None:
     release = Release(2, BLOCKS.export, split=NodeSplit((SegmentChain(entry, 2), SegmentChain(entry, 2, hops))))
     further = {"standby": release} if where == "standby" else {"others": (release,)}
     return policy.refusal(node, desired(Deployment("m", Release(1, BLOCKS.export, split=NodeSplit()), **further), tasks=TASKS))
@@ -31,20 +31,21 @@ def refusal(node: str, policy: Policy, hops: tuple[Hop, ...], entry: str = "entr
 @pytest.mark.parametrize(
     ("policy", "hops", "words"),
     [
-        (Policy(rows_to=HOME), EDGE_CLOUD[:1], ""),
+        (Policy(rows_to=HOME), EDGE_CLOUD[:1], None),
         (Policy(rows_to=HOME), EDGE_CLOUD, "activations of pi may not go to cloud"),
-        (Policy(rows_to=HOME, activations_to=Circle(nodes=("cloud",))), EDGE_CLOUD, ""),
+        (Policy(rows_to=HOME, activations_to=Circle(nodes=("cloud",))), EDGE_CLOUD, None),
         (Policy(rows_to=NOBODY, activations_to=HOME), EDGE_CLOUD[:1], "inputs of pi may not go to edge"),
         (Policy(activations_to=NOBODY), EDGE_CLOUD, "policy.activations_to"),
         (Policy(rows_to=HOME), (Hop("segment-unknown", 1),), "may not go to segment-unknown"),
     ],
 )
 @pytest.mark.parametrize("entry", ["entry-pi", "entry-other", "segment-cloud", "entry-unknown"])
-def test_an_entry_refuses_a_chain_against_its_policy_under_any_name(policy: Policy, hops: tuple[Hop, ...], words: str, entry: str) -> None:
+def test_an_entry_refuses_a_chain_against_its_policy_under_any_name(policy: Policy, hops: tuple[Hop, ...], words: str | None, entry: str) -> None:
     why = refusal("pi", policy, hops, entry)
-    assert words in why and bool(why) == bool(words)
+    assert why is None if words is None else words in why
 
 
 @pytest.mark.parametrize(("entry", "refused"), [("entry-pi", False), ("entry-other", True), ("entry-unknown", True)])
 def test_a_segment_takes_rows_only_of_entries_that_its_policy_has(entry: str, refused: bool) -> None:
-    assert ("policy.rows_from" in refusal("edge", Policy(rows_from=HOME, rows_to=NOBODY), EDGE_CLOUD, entry, "others")) == refused
+    why = refusal("edge", Policy(rows_from=HOME, rows_to=NOBODY), EDGE_CLOUD, entry, "others")
+    assert (why is not None and "policy.rows_from" in why) == refused

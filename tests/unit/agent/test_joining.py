@@ -120,7 +120,7 @@ def test_a_renewal_is_kept_in_the_state_folder_until_the_node_joins_again(tmp_pa
     assert running.identity is not None and running.broker.tls_cert == running.identity.certificate != files.certificate
     new = identities.authority.issue("pi-1", "node", Keyring.read(files).own.public_key, FAR)
     events: queue.SimpleQueue[Renewed] = queue.SimpleQueue()
-    for certificate, problem in ((b"junk", "exit code 1: the certificate was not issued by this fleet's CA"), (new, "")):
+    for certificate, problem in ((b"junk", "exit code 1: the certificate was not issued by this fleet's CA"), (new, None)):
         Renewer(running.identity, events.put).offer(certificate)
         assert events.get(timeout=60) == Renewed(problem)
     assert certificate_in(renewable(config, tmp_path).broker.tls_cert, "") == new

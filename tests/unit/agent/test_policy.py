@@ -79,24 +79,23 @@ def test_what_the_policy_allows_runs(policy: Policy):
     ("node", "policy", "placed", "why"),
     [
         ("pi-1", Policy(rows_to=Circle()), job(share=True), "may not go to cloud-1"),
-        ("pi-1", Policy(rows_to=Circle(nodes=("cloud-1",))), job(share=True), ""),
-        ("pi-1", Policy(rows_to=Circle(sites=("cloud",))), job(share=True), ""),
+        ("pi-1", Policy(rows_to=Circle(nodes=("cloud-1",))), job(share=True), None),
+        ("pi-1", Policy(rows_to=Circle(sites=("cloud",))), job(share=True), None),
         ("pi-1", Policy(rows_to=Circle(sites=("cloud",))), job("pi-9", share=True), "may not go to pi-9"),
-        ("pi-1", Policy(rows_to=Circle(sites=("cloud", "hall"))), job("pi-9", share=True), ""),
+        ("pi-1", Policy(rows_to=Circle(sites=("cloud", "hall"))), job("pi-9", share=True), None),
         ("cloud-1", Policy(rows_from=Circle(sites=("home",))), job(share=True), "samples of pi-2 may not go to cloud-1: the receiver"),
-        ("cloud-1", Policy(rows_from=Circle(sites=("home",), nodes=("pi-2",))), job(share=True), ""),
-        ("cloud-1", Policy(rows_to=Circle()), job(share=True), ""),
-        ("pi-2", Policy(rows_from=Circle()), job(share=True), ""),
+        ("cloud-1", Policy(rows_from=Circle(sites=("home",), nodes=("pi-2",))), job(share=True), None),
+        ("cloud-1", Policy(rows_to=Circle()), job(share=True), None),
+        ("pi-2", Policy(rows_from=Circle()), job(share=True), None),
         ("pi-1", Policy(datasets={"gait": RowPolicy(rows_to=Circle())}), job(share=True), "may not go to cloud-1"),
-        ("pi-1", Policy(datasets={"digits": RowPolicy(rows_to=Circle())}), job(share=True), ""),
-        ("pi-1", Policy(rows_to=Circle(), datasets={"gait": RowPolicy(rows_to=Circle(nodes=("cloud-1",)))}), job(share=True), ""),
-        ("pi-1", Policy(rows_to=Circle(), rows_from=Circle()), job(share=True, arrive=True), ""),
+        ("pi-1", Policy(datasets={"digits": RowPolicy(rows_to=Circle())}), job(share=True), None),
+        ("pi-1", Policy(rows_to=Circle(), datasets={"gait": RowPolicy(rows_to=Circle(nodes=("cloud-1",)))}), job(share=True), None),
+        ("pi-1", Policy(rows_to=Circle(), rows_from=Circle()), job(share=True, arrive=True), None),
     ],
 )
-def test_a_row_moves_only_if_sender_and_receiver_agree(node: str, policy: Policy, placed: DesiredJob, why: str):
+def test_a_row_moves_only_if_sender_and_receiver_agree(node: str, policy: Policy, placed: DesiredJob, why: str | None):
     said = policy.refusal(node, placed)
-    assert why in said
-    assert bool(why) == bool(said)
+    assert said is None if why is None else why in said
 
 
 def test_a_worker_never_hears_of_a_table_that_the_policy_forbids():

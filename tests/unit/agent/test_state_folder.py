@@ -37,7 +37,7 @@ def test_a_first_start_without_room_for_the_folder_takes_it_later(tmp_path: Path
         with pytest.raises(OSError, match="No space"):
             state.save_incarnations({"a": 1})
     with closing(state):
-        assert state.trouble() == ""
+        assert state.trouble() is None
         with pytest.raises(Refused, match=f"pid {os.getpid()}"):
             StateDir(folder)
 

@@ -57,7 +57,7 @@ def test_a_date_from_the_future_does_not_stop_the_months():
 
 def test_the_refusal_names_the_limit_its_end_and_the_key():
     limits = MonthLimits(bytes=5e8, first_day=28)
-    assert counted(499_999_999, limits).refusal == ""
+    assert counted(499_999_999, limits).refusal is None
     assert all(part in counted(500_000_000, limits).refusal for part in ("500 MB", "until 2027-02-28", "policy.month.bytes"))
 
 

@@ -16,8 +16,8 @@ from fog_common.identity.keys import certificate_text
 from fog_common.system.credentials import write_whole
 
 
-def flaw(identity: IdentityConfig, certificate: bytes) -> str:
-    """'' if the certificate is of the same CA, holder and key as the identity's, and ends later. ConfigError if the identity cannot be read."""
+def flaw(identity: IdentityConfig, certificate: bytes) -> str | None:
+    """None if the certificate is of the same CA, holder and key as the identity's, and ends later. ConfigError if the identity cannot be read."""
     keys = Keyring.read(identity)
     try:
         old, new = keys.own, keys.holder(certificate)
@@ -25,7 +25,7 @@ def flaw(identity: IdentityConfig, certificate: bytes) -> str:
         return str(error)
     if (new.name, new.kind, new.public_key) != (old.name, old.kind, old.public_key):
         return "the certificate belongs to another holder or key"
-    return "the certificate ends no later than the present one" if new.expires_at <= old.expires_at else ""
+    return "the certificate ends no later than the present one" if new.expires_at <= old.expires_at else None
 
 
 def renew(identity: IdentityConfig, certificate: bytes) -> None:
@@ -40,6 +40,6 @@ if __name__ == "__main__":
         if sys.argv[1] == "store":
             renew(IdentityConfig(*sys.argv[2:]), sys.stdin.buffer.read())
         else:
-            sys.stdout.write(flaw(IdentityConfig(*sys.argv[2:]), sys.stdin.buffer.read()))
+            sys.stdout.write(flaw(IdentityConfig(*sys.argv[2:]), sys.stdin.buffer.read()) or "")
     except (FogError, OSError) as error:
         sys.exit(str(error))

@@ -23,9 +23,9 @@ log = logging.getLogger(__name__)
 
 
 class Renewed(Struct, frozen=True):
-    """The check of a renewed certificate is over. problem: '' if the certificate is stored."""
+    """The check of a renewed certificate is over. problem: None if the certificate is stored."""
 
-    problem: str = ""
+    problem: str | None = None
 
 
 def renewed(config: AgentConfig, folder: Path) -> AgentConfig:
@@ -71,15 +71,15 @@ def _copy(identity: IdentityConfig, path: Path) -> None:
         path.symlink_to(credential_path(identity.certificate).absolute())
 
 
-def _damage(identity: IdentityConfig, path: Path) -> str:
-    """Why the file holds neither the configured certificate nor a renewal of it. '' also if a damaged CA or key prevents the check."""
+def _damage(identity: IdentityConfig, path: Path) -> str | None:
+    """Why the file holds neither the configured certificate nor a renewal of it. None also if a damaged CA or key prevents the check."""
     try:
         kept = certificate_in(str(path), "state_dir")
     except ConfigError as error:
         return str(error)
     if kept == certificate_in(identity.certificate, "identity.certificate"):
-        return ""
-    return _checker("judge", identity, kept)[0].decode(errors="replace")
+        return None
+    return _checker("judge", identity, kept)[0].decode(errors="replace") or None
 
 
 def _kept(identity: IdentityConfig, folder: Path) -> Path:
@@ -104,5 +104,5 @@ class Renewer:
         self._on_event(Renewed(_checker("store", identity, certificate)[1]))
 
 
-def _checker(action: str, identity: IdentityConfig, certificate: bytes) -> tuple[bytes, str]:
+def _checker(action: str, identity: IdentityConfig, certificate: bytes) -> tuple[bytes, str | None]:
     return run_module("fog_agent.daemon.certificate.checker", action, identity.ca, identity.certificate, identity.key, given=certificate)

@@ -52,11 +52,11 @@ class AssignmentFiles:
         tables = tuple(table for job in jobs if (table := self._read(job, DesiredJob)) is not None)
         return Stored(tables, self._read(ENDS, tuple[JobEnd, ...]) or (), self._read(TERM, Whole) or 0)
 
-    def write_table(self, job: str, table: DesiredJob | None) -> str:
-        """None deletes it. Returns why that has failed; '' once it is durable."""
+    def write_table(self, job: str, table: DesiredJob | None) -> str | None:
+        """A table of None deletes the file. Returns why the change has failed, or None once it is durable."""
         return self._write(job, table)
 
-    def write_ends(self, ends: tuple[JobEnd, ...]) -> str:
+    def write_ends(self, ends: tuple[JobEnd, ...]) -> str | None:
         """Returns as `write_table`."""
         return self._write(ENDS, ends)
 
@@ -86,14 +86,14 @@ class AssignmentFiles:
                 os.replace(path, path.with_name(f"{name}.damaged"))
             return None
 
-    def _write(self, name: str, content: object) -> str:
+    def _write(self, name: str, content: object) -> str | None:
         path = self._folder / name
         try:
             if content is None:
                 with suppress(FileNotFoundError):
                     path.unlink()
                     sync_folder(self._folder)
-                return ""
+                return None
             if not self._folder.is_dir():
                 self._folder.mkdir(mode=0o700)
                 sync_folder(self._folder.parent)
@@ -101,4 +101,4 @@ class AssignmentFiles:
             write_durably(path, blake3(body).digest() + body)
         except OSError as error:
             return error.strerror or str(error)
-        return ""
+        return None

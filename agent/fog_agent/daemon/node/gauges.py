@@ -28,7 +28,7 @@ class _Probe:
         self.name, self._read = name, read
         self._errand: Errand[float] = Errand(name, wait_s)
         self._value: float | None = None
-        self.warning = ""
+        self.warning: str | None = None
 
     def start(self) -> None:
         self._errand.start(self._read)
@@ -36,7 +36,7 @@ class _Probe:
     def value(self) -> float | None:
         if (answer := self._errand.answer()) is not None:
             self._value = answer.value
-            self.warning = answer.failure and f"the {self.name} is not reported, because its sensor cannot be read ({answer.failure})"
+            self.warning = f"the {self.name} is not reported, because its sensor cannot be read ({answer.failure})" if answer.failure else None
         return self._value
 
 
@@ -61,8 +61,8 @@ class Gauges:
         return cls(Meter(energy, root, tier=config.tier, wait_s=wait_s), folder, root)
 
     @property
-    def warnings(self) -> dict[str, str]:
-        """Subject -> what is wrong with its sensor, as of the last sample; '' if nothing is."""
+    def warnings(self) -> dict[str, str | None]:
+        """Subject -> what is wrong with its sensor, as of the last sample; None if nothing is."""
         return {"energy": self.meter.warning, **{probe.name: probe.warning for probe in (self._temperature, self._battery)}}
 
     def battery(self) -> float | None:

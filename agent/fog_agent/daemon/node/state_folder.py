@@ -82,12 +82,12 @@ class StateDir:
             lock.truncate(0)
             lock.write(f"{os.getpid()}\n".encode())
 
-    def trouble(self) -> str:
-        """Why nothing can be stored here at present, for a person; '' if there is room. Refused if another daemon has taken the folder."""
+    def trouble(self) -> str | None:
+        """Why nothing can be stored here at present, for a person; None if there is room. Refused if another daemon has taken the folder."""
         with contextlib.suppress(OSError):
             self._hold()
         if self._lock is not None and not is_full(self.folder):
-            return ""
+            return None
         return f"the disk of its state folder {self.folder} is full, so it cannot start jobs or save checkpoints; free some space there"
 
     def files(self) -> FileStore:

@@ -24,12 +24,12 @@ class PortInUse(ConfigError):
     """Another process listens there."""
 
 
-def why_off(config: HttpConfig) -> str:
-    """Why this node has no HTTP server, for a person; '' if it has one."""
+def why_off(config: HttpConfig) -> str | None:
+    """Why this node has no HTTP server, for a person; None if it has one."""
     if not config.enabled:
         return "HTTP is off in the agent's configuration"
     missing = next((name for name in PACKAGES if find_spec(name) is None), None)
-    return f"{missing} is not installed; for HTTP: pip install 'foglearn[serve]'" if missing else ""
+    return f"{missing} is not installed; for HTTP: pip install 'foglearn[serve]'" if missing else None
 
 
 def bearer_token(config: HttpConfig, key: str = "token_file") -> bytes:

@@ -44,14 +44,16 @@ class HttpFrontend:
                 log.warning("no HTTP: %s", why)
             self._why = why
             return
-        self._counters, self._why, self._wanted = app.counters, "", False
+        self._counters, self._why, self._wanted = app.counters, None, False
         self._server.start()
         log.info("listening url=%s", self._server.url)
 
     def reported(self, state: WorkerState, metrics: bool) -> WorkerState:
         """The worker's report with the URL and the server's counters added; without `metrics` only its counts of requests."""
         url = self._server.url if self._server is not None else ""
-        tasks = tuple(replace(task, serving=replace(task.serving, url=url, why_no_url=self._why)) if task.serving else task for task in state.tasks)
+        tasks = tuple(
+            replace(task, serving=replace(task.serving, url=url, why_no_url=self._why or "")) if task.serving else task for task in state.tasks
+        )
         sums = {name: state.counters.get(name, 0.0) + value for name, value in self._counters.copy().items() if metrics or name in COUNTS}
         return replace(state, tasks=tasks, counters=state.counters | sums)
 

@@ -69,7 +69,8 @@ class Monitor:
             except FormatError as error:
                 log.warning("drift is not measured: %s", error)
         self._comparison: LabelComparison | None = None
-        self._capture, self._counted_version, self._problem = CaptureState(), -1, ""
+        self._capture, self._counted_version = CaptureState(), -1
+        self._problem: str | None = None
         self._tasks: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._faults = Repeats()
 
@@ -117,9 +118,9 @@ class Monitor:
         offering, deployment = self._collect()
         if self.store is None:
             return
-        problem = (why_no_labels(offering.signatures[offering.answering]) if offering.answering else "") or self._problem
+        problem = (why_no_labels(offering.signatures[offering.answering]) if offering.answering else None) or self._problem
         try:
-            self._capture = replace(self.store.state(offering.answering), problem=printable(problem, 400))
+            self._capture = replace(self.store.state(offering.answering), problem=printable(problem or "", 400))
             if deployment is not None and deployment.compares and "rating" not in self._setup.withhold:
                 self._compare(self.store, deployment)
         except FogError as error:
@@ -169,7 +170,7 @@ class Monitor:
                 store.release_ids(ids)
             if chosen := self._sampler.choose(now, rows):
                 store.add(chosen, rows.signature, self._setup.capture)
-                self._problem = ""
+                self._problem = None
         except FogError as error:
             self._problem = str(error)
 

@@ -69,8 +69,8 @@ class Node(Struct):
     """Time before which the node is not sent another certificate."""
     announced: tuple[str, str] = ("", "")
     """(tier, site) in the words of the agent; ('', ''): not heard since the coordinator's start."""
-    shut: str = ""
-    """Why the node gets nothing to run, whatever it offers: for a person, with the remedy. '' = it may."""
+    shut: str | None = None
+    """Why the node gets nothing to run, whatever it offers: for a person, with the remedy. None if it may run tasks."""
     drain: bool = False
     """An operator drains the node, until the drain is undone."""
     goodbye: bool = False
@@ -121,8 +121,8 @@ class Node(Struct):
     """As in Desired, until the node has confirmed it."""
     told_at: float = 0.0
     """Time of the last Desired."""
-    unsent: str = ""
-    """Reason for which the last Desired could not be sent; '' if it was sent."""
+    unsent: str | None = None
+    """Reason for which the last Desired could not be sent; None if it was sent."""
     gauges: dict[str, float] = {}
     counters: dict[str, float] = {}
     energy_j: dict[str, float] = {}

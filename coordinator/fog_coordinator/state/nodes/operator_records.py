@@ -66,13 +66,13 @@ class Records:
         """Whether the node needs a record, and no operator has either admitted or revoked it."""
         return not (self.open or node in self._records or node in self.revoked)
 
-    def lack(self, node: str) -> str:
-        """Why a node may run nothing, seen or not; '' if it has the record of a node, or needs none."""
+    def lack(self, node: str) -> str | None:
+        """Why a node may run nothing, seen or not; None if it has the record of a node, or needs none."""
         if node in self.revoked:
             return REVOKED
         if node in self._records and self._records[node].device:
             return "it is registered as a device, which runs no agent; give the node a name of its own"
-        return "no operator has admitted it (`fogctl node set`)" if self.is_unadmitted(node) else ""
+        return "no operator has admitted it (`fogctl node set`)" if self.is_unadmitted(node) else None
 
     def put(self, node: str, record: NodeRecord) -> Row:
         self._records[node], self._devices = record, None

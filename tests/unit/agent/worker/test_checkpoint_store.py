@@ -167,7 +167,7 @@ def test_a_refused_copy_does_not_hold_up_own_saves():
     saving.ended()
     assert saving.following(lambda each: True) is None and saving.says == "disk full"
     saving.on_timer(RETRY_S)
-    assert saving.following(lambda each: False) is None and saving.says == "", "it is not needed any more"
+    assert saving.following(lambda each: False) is None and saving.says is None, "it is not needed any more"
 
 
 def test_copies_do_not_fill_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

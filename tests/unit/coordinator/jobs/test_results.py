@@ -32,24 +32,24 @@ def entry() -> Entry:
     return found
 
 
-def judged(entry: Entry, **changes: Any) -> str:
+def judged(entry: Entry, **changes: Any) -> str | None:
     said = {"why": "", "numbers": {"accuracy": 0.5}, "rounds": ROUNDS, "models": {0: MODEL}, **changes}
     return unfit(5.0, entry, **said)
 
 
 def test_an_honest_result_fits(entry: Entry):
-    assert judged(entry) == ""
-    assert judged(entry, models={0: TURNED, 3: MODEL}) == ""
-    assert judged(entry, why="out of memory", rounds=ROUNDS[:2], models={0: None}) == ""
+    assert judged(entry) is None
+    assert judged(entry, models={0: TURNED, 3: MODEL}) is None
+    assert judged(entry, why="out of memory", rounds=ROUNDS[:2], models={0: None}) is None
     entry.history.newest = 4
-    assert judged(entry, rounds=ROUNDS[3:]) == ""
+    assert judged(entry, rounds=ROUNDS[3:]) is None
 
 
 def test_a_method_may_give_something_else_than_the_model(entry: Entry):
     other = {0: pack([("x", "F64", (), bytes(8))])}
-    assert judged(entry, models=other) != ""
+    assert judged(entry, models=other)
     entry._read = entry.file, replace(entry.method, gives_model=False)
-    assert judged(entry, models=other) == ""
+    assert judged(entry, models=other) is None
 
 
 @pytest.mark.parametrize(
@@ -73,8 +73,9 @@ def test_a_result_that_does_not_fit_says_why(entry: Entry, changes: dict[str, An
 
 def test_rounds_that_the_root_cannot_read_fail_no_job(entry: Entry):
     """Nor does a clock that stood still while its machine slept."""
-    assert judged(entry, rounds=ROUNDS[3:]) == judged(entry, rounds=(ROUNDS[0], ROUNDS[5])) == ""
-    assert judged(entry, rounds=tuple(replace(record, closed_at=9999.0 - record.round) for record in ROUNDS)) == ""
+    assert judged(entry, rounds=ROUNDS[3:]) is None
+    assert judged(entry, rounds=(ROUNDS[0], ROUNDS[5])) is None
+    assert judged(entry, rounds=tuple(replace(record, closed_at=9999.0 - record.round) for record in ROUNDS)) is None
 
 
 def test_rounds_for_which_there_was_no_time_were_not_closed(entry: Entry):
@@ -86,9 +87,9 @@ def test_rounds_for_which_there_was_no_time_were_not_closed(entry: Entry):
 
 def test_a_job_that_is_stopped_may_end_early(entry: Entry):
     entry.job.stop = "stopped by its user"
-    assert judged(entry, rounds=ROUNDS[:2]) == ""
+    assert judged(entry, rounds=ROUNDS[:2]) is None
 
 
 def test_a_job_whose_table_came_from_its_nodes_may_lack_rounds(entry: Entry):
     entry.job.adopted = True
-    assert judged(entry, rounds=ROUNDS[2:]) == ""
+    assert judged(entry, rounds=ROUNDS[2:]) is None

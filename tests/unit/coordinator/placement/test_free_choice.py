@@ -294,7 +294,7 @@ def test_a_task_without_room_makes_the_others_move():
 def test_a_task_without_room_anywhere_is_named_with_what_it_needs_there():
     nodes = [node("n0", 300), node("n1", 390)]
     found, why = spread(tasks_of(a=1, b=1, c=1), dict.fromkeys("abc", nodes), (), dict.fromkeys("abc", 300 * MB), 0)
-    assert (found, why) != ({}, ""), "300 MB on n0, 350 MB on n1"
+    assert (found, why) != ({}, None), "300 MB on n0, 350 MB on n1"
     found, why = spread(tasks_of(a=1, b=1, c=1), dict.fromkeys("abc", nodes), ["n1"], dict.fromkeys("abc", 300 * MB), 300 * MB)
     assert found == {} and why == "c needs 400 MB, largest free is 390 MB on n1"
 

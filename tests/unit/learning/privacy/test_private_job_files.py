@@ -67,12 +67,16 @@ def refusal(policy, node, *parts):
 def test_a_policy_can_demand_secure_aggregation():
     policy = Policy(secure_aggregation=True)
     assert "add `privacy: {secure_aggregation: true}`" in refusal(policy, "pi", ROW)
-    assert refusal(policy, "pi", SECURE) == refusal(policy, "cloud", ROW) == refusal(policy, "pi", "model: {registry: m}") == ""
+    assert refusal(policy, "pi", SECURE) is None
+    assert refusal(policy, "cloud", ROW) is None
+    assert refusal(policy, "pi", "model: {registry: m}") is None
 
 
 def test_a_data_set_with_a_budget_serves_only_private_training():
     policy = Policy(privacy_budgets={"gait": PrivacyBudget(8)})
-    assert refusal(policy, "pi", OWN, ROW) == refusal(policy, "pi", SECURE) == policy.stats_refusal("ada", "other") == ""
+    assert refusal(policy, "pi", OWN, ROW) is None
+    assert refusal(policy, "pi", SECURE) is None
+    assert policy.stats_refusal("ada", "other") is None
     ways = (
         [OWN],
         [OWN, NODE],

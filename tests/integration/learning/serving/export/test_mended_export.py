@@ -122,7 +122,7 @@ def test_the_project_of_an_export_must_be_trusted_and_outlives_its_job(fleet: Fl
     command = "model export m --project code --unsigned --set learner.arguments.fault=null"
     assert "is unsigned" in fleet.type(command, 1) and not fleet.version.exported_with
     fleet.type("job rm m-v1-float32")
-    monkeypatch.setattr("fog_agent.shared.module_trust.ModuleTrust.project_refusal", lambda *arguments, **options: "")
+    monkeypatch.setattr("fog_agent.shared.module_trust.ModuleTrust.project_refusal", lambda *arguments, **options: None)
     fleet.type(command)
     shipped, core = pinned_project(fleet.version.exported_with["float32"]), fleet.world.coordinator.core
     fleet.type("job rm m-v1-float32")

@@ -23,10 +23,10 @@ def test_a_warning_is_told_once_and_stays_until_it_is_withdrawn():
     core.on_warning("disk", "the disk is full", 2.0)
     assert told(core, 2.1) == (["the disk is full"], [("the disk is full",)])
     core.on_warning("disk", "the disk is full", 2.2)
-    core.on_warning("energy", "", 2.2)
+    core.on_warning("energy", None, 2.2)
     core.on_profile(PROFILE)
     assert told(core, 2.3) == ([], []) and core.profile.warnings == ("the disk is full",)
-    core.on_warning("disk", "", 2.4)
+    core.on_warning("disk", None, 2.4)
     assert told(core, 2.5) == ([], [()])
 
 

@@ -23,8 +23,8 @@ ENDS = (JobEnd("b", 3.0),)
 @pytest.fixture
 def files(tmp_path: Path) -> AssignmentFiles:
     files = AssignmentFiles(tmp_path, "main", "pi-1")
-    assert files.read() == Stored() and files.write_table("a", None) == ""
-    assert (files.write_table("a", TABLE), files.write_ends(ENDS)) == ("", "")
+    assert files.read() == Stored() and files.write_table("a", None) is None
+    assert (files.write_table("a", TABLE), files.write_ends(ENDS)) == (None, None)
     return files
 
 
