@@ -85,7 +85,7 @@ class DirectTasks:
         self._finished: dict[str, Finish] = {}
         self._now = 0.0
         self._idle_alarms = 0
-        self._failure = ""
+        self._failure: str | None = None
         """Of the last op that failed in the present round."""
 
     def run(self) -> Finish:
@@ -142,7 +142,7 @@ class DirectTasks:
                 case WakeAt(when):
                     self._alarms[task] = when
                 case Close(record):
-                    self.closed[record.round], self._idle_alarms, self._failure = record, 0, ""
+                    self.closed[record.round], self._idle_alarms, self._failure = record, 0, None
                     self._on_close(record.round)
                 case Finish(why=why) if why:
                     raise self._failed(why)

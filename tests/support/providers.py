@@ -25,7 +25,7 @@ class Local:
     """In place of a ProviderProcess and of its graph. opened: file -> (feed -> outputs)."""
 
     def __init__(self, opened: Callable[[bytes], Callable[[dict[str, Any]], Any]], process: Local | None = None) -> None:
-        self._opened, self.process, self.why, self.requests = opened, process or self, "", 0
+        self._opened, self.process, self.why, self.requests = opened, process or self, None, 0
 
     def graph(self) -> Local | None:
         return None if self.why else Local(self._opened, self)

@@ -34,12 +34,12 @@ def endpoint(text: str, port: int) -> tuple[str, int]:
     return found[1], found[2] or port
 
 
-def misplaced(host: str) -> str:
-    """Why `broker.host` is not a name or an address alone, with what to write instead; '' if it is."""
+def misplaced(host: str) -> str | None:
+    """Why `broker.host` is not a name or an address alone, with what to write instead; None if it is."""
     found = _parts(host)
     if found is None or found[0] not in (*PLAIN, *TLS):
         return f"expected a name or an address, such as 192.168.1.10, got {without_password(host)!r}"
-    return "" if found[1] == host else f"expected a name or an address alone, got {host!r}; write {_keys(*found)}"
+    return None if found[1] == host else f"expected a name or an address alone, got {host!r}; write {_keys(*found)}"
 
 
 def _parts(text: str) -> tuple[str, str, int] | None:

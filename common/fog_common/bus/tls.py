@@ -76,13 +76,13 @@ def _trust(context: ssl.SSLContext, ca: str) -> None:
         context.load_default_certs()
 
 
-def refusal(error: BaseException | None, config: BrokerConfig) -> str:
-    """Why one side does not accept the other's certificate, as a sentence without its subject, the broker; '' for all other errors."""
+def refusal(error: BaseException | None, config: BrokerConfig) -> str | None:
+    """Why one side does not accept the other's certificate, as a sentence without its subject, the broker; None for all other errors."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"has a certificate that {_flaw(error, config)}"
     reason = getattr(error, "reason", None) or ""
-    words = next((words for alert, words in _ALERTS.items() if str(reason).endswith(alert)), "")
-    return words.format(certificate=config.tls_cert)
+    words = next((words for alert, words in _ALERTS.items() if str(reason).endswith(alert)), None)
+    return None if words is None else words.format(certificate=config.tls_cert)
 
 
 def says_revoked(error: BaseException | None) -> bool:

@@ -28,7 +28,8 @@ class Battery:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._by_charge = number(folder / "energy_now") is None
-        self.held, self.why = False, ""
+        self.held = False
+        self.why: str | None = None
         self._joules = 0.0
         self._lowest: int | None = None
         self._worth_j: list[float] = []
@@ -47,7 +48,7 @@ class Battery:
 
     def read_joules(self, now: float) -> float | None:
         gauge, status = self._gauge(), text(self._folder / "status")
-        self.held, self.why = False, ON_MAINS if status in {"Charging", "Full", "Not charging", "Unknown"} else ""
+        self.held, self.why = False, ON_MAINS if status in {"Charging", "Full", "Not charging", "Unknown"} else None
         if gauge is None or self._lowest is None or status != "Discharging":
             self._step(gauge)
             return None

@@ -14,7 +14,8 @@ class Guarded:
 
     def __init__(self, reader: Reader, wait_s: float) -> None:
         self.name, self.source, self.covers, self.period_s = reader.name, reader.source, reader.covers, reader.period_s
-        self.held, self.why = False, ""
+        self.held = False
+        self.why: str | None = None
         self.late = False
         """The total was asked for at an earlier call, and is that of the time then."""
         self.asked = False

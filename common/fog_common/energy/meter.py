@@ -59,10 +59,10 @@ class Meter:
         return {**(self._search.failures if self._search is not None else {}), **self._fallen}
 
     @property
-    def warning(self) -> str:
-        """For a person: which sensors fail, and what counts in their place; '' if none does."""
+    def warning(self) -> str | None:
+        """For a person: which sensors fail, and what counts in their place; None if none does."""
         faults = [f"the sensor {name} cannot be read ({why})" for name, why in self.silent.items() if why != ON_MAINS]
-        return f"energy is {self.source or 'unknown'}, because {' and '.join(faults)}; see `fogctl docs energy`" if faults else ""
+        return f"energy is {self.source or 'unknown'}, because {' and '.join(faults)}; see `fogctl docs energy`" if faults else None
 
     @property
     def period_s(self) -> float:

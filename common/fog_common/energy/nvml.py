@@ -29,7 +29,8 @@ UNKNOWN: Final = "unknown"
 class Nvml:
     """All graphics cards of the node. The child answers a line with the time by a line with the joules since its start, or UNKNOWN."""
 
-    name, source, period_s, held, why = "nvml", "measured", 1.0, False, ""
+    name, source, period_s, held = "nvml", "measured", 1.0, False
+    why: str | None = None
     covers: Covers = "cards"
 
     def __init__(self, library: str) -> None:
@@ -64,7 +65,7 @@ class Nvml:
         self._child = subprocess.Popen(
             command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, env=environment()
         )
-        self._ended, self.why = False, ""
+        self._ended, self.why = False, None
         self._end = weakref.finalize(self, _end, self._child)
         self.period_s = self._number() or self.period_s
 
@@ -74,7 +75,7 @@ class Nvml:
             return None if line == UNKNOWN else float(line)
         code = self._child.wait()
         self._end()
-        self._ended, self.why = True, "NVIDIA's library hangs" if code == -signal.SIGALRM else "NVIDIA's library crashes" if code else ""
+        self._ended, self.why = True, "NVIDIA's library hangs" if code == -signal.SIGALRM else "NVIDIA's library crashes" if code else None
         return None
 
 

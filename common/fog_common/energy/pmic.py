@@ -26,7 +26,8 @@ class Pmic(Integral):
 
     def __init__(self, fit: PmicFit, run: Callable[[], str]) -> None:
         super().__init__(self.watts)
-        self._fit, self._run, self._misses, self._failure = fit, run, 0, ""
+        self._fit, self._run, self._misses = fit, run, 0
+        self._failure: str | None = None
 
     @classmethod
     def found(cls, config: EnergyConfig, root: Path, run: Callable[[], str] | None = None) -> Self | None:

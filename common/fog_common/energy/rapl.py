@@ -13,7 +13,8 @@ from fog_common.system.sysfs import number, text
 class Rapl:
     """Processor packages and their DRAM, from /sys/class/powercap. Counters wrap at max_energy_range_uj. Only root may read them, unless granted."""
 
-    name, source, period_s, held, why = "rapl", "measured", 30.0, False, ""
+    name, source, period_s, held = "rapl", "measured", 30.0, False
+    why: str | None = None
     covers: Covers = "board"
 
     def __init__(self, domains: list[Path]) -> None:

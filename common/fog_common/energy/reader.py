@@ -39,8 +39,8 @@ class Reader(Protocol):
     """Read at least this often: 1 s for a sensor of watts."""
     held: bool
     """The last reading says nothing about the time since the one before: the interval goes on until the next."""
-    why: str
-    """Why the last reading was None, for a person; '' if that is not known."""
+    why: str | None
+    """Why the last reading was None, for a person; None if the reason is not known."""
 
     def read_joules(self, now: float) -> float | None: ...
 
@@ -64,7 +64,7 @@ class Integral:
     covers: Covers = "node"
     period_s = 1.0
     held = False
-    why = ""
+    why: str | None = None
 
     def __init__(self, watts: Callable[[], float | None]) -> None:
         self._watts = watts
@@ -79,7 +79,7 @@ class Integral:
         return self
 
     def read_joules(self, now: float) -> float | None:
-        last, self._last, self.why = self._last, None, ""
+        last, self._last, self.why = self._last, None, None
         watts = self._watts()
         if watts is None:
             return None

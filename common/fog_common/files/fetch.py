@@ -69,7 +69,7 @@ class FileFetch:
         self.progress_at = now
         """When bytes last came, or were checked."""
         self.done = False
-        self.why = ""
+        self.why: str | None = None
         self.disk_full = False
         self.found_damaged = False
         """A file of this name was there, did not match, and is deleted."""
@@ -151,8 +151,8 @@ class FileFetch:
             except OSError as error:
                 self._unwritable(error)
 
-    def on_opened(self, now: float, why: str) -> None:
-        """The spool's content is in the partial file. why: not '' if a part of it is not."""
+    def on_opened(self, now: float, why: str | None) -> None:
+        """The spool's content is in the partial file. why: the reason if a part of it is not, otherwise None."""
         self._store.delete(spool_name(self.file.digest))
         self.have_bytes = self._store.size(self._partial) or 0
         self.awaits_opening, self._spooled_bytes, self.why, self.progress_at, self._due = False, 0, why, now, now

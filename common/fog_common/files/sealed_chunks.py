@@ -65,16 +65,16 @@ def spool(store: FileStore, digest: str, offset: int, piece: bytes | memoryview)
     return size_bytes
 
 
-def open_spool(store: FileStore, digest: str, opener: PieceOpener) -> str:
+def open_spool(store: FileStore, digest: str, opener: PieceOpener) -> str | None:
     """Append the content of a spool to the partial file, also after a crash in either write. Returns why a piece is left out, with all
-    behind it; '' if none is."""
+    behind it; None if none is."""
     try:
         _open_all(store, digest, opener)
     except WireError as error:
         return REFUSED_PIECE.format(error)
     except OSError as error:
         return unwritable(error)
-    return ""
+    return None
 
 
 def _open_all(store: FileStore, digest: str, opener: PieceOpener) -> None:

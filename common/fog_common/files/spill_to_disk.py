@@ -52,10 +52,10 @@ class SpillFolder:
         """(time, size, purpose) of the last message without room."""
 
     @property
-    def problem(self) -> str:
+    def problem(self) -> str | None:
         at, size_bytes, purpose = self._refused
         if time.monotonic() > at + FORGET_S or self._fits(size_bytes, purpose):
-            return ""
+            return None
         return f"no room in {self.folder} for a model of {size_bytes / 1e6:.0f} MB, which waits at its sender; free some space, and the job will continue"
 
     def has_room(self, size_bytes: int, purpose: Purpose) -> bool:

@@ -47,10 +47,10 @@ class FileStore(Protocol):
     def free_bytes(self) -> int: ...
 
 
-def lack_of_room(store: FileStore, size_bytes: int) -> str:
-    """Why so many more bytes may not be written, for a person; '' if they leave SPARE_BYTES free."""
+def lack_of_room(store: FileStore, size_bytes: int) -> str | None:
+    """Why so many more bytes may not be written, for a person; None if they leave SPARE_BYTES free."""
     needed, free = size_bytes + SPARE_BYTES, store.free_bytes()
-    return f"{DISK_FULL}: {needed / 1000000.0:.0f} MB must be free, but only {free / 1000000.0:.0f} MB are" if needed > free else ""
+    return f"{DISK_FULL}: {needed / 1000000.0:.0f} MB must be free, but only {free / 1000000.0:.0f} MB are" if needed > free else None
 
 
 def unwritable(error: OSError) -> str:

@@ -41,15 +41,15 @@ def with_words(described: _Described, words: Vocabulary | None) -> _Described:
     return replace(described, columns=tuple(replace(column, words=own) for column, own in every), vocabulary=UNSET)
 
 
-def excess(words: Vocabulary) -> str:
-    """Say how a vocabulary is beyond the limits, without naming a word; '' if it is within them."""
+def excess(words: Vocabulary) -> str | None:
+    """Say how a vocabulary is beyond the limits, without naming a word; None if it is within them."""
     every = [word for column in words for word in column]
     if len(every) > MOST_WORDS:
         return f"{len(every)} words, and a job takes at most {MOST_WORDS}"
     if (longest := max(map(len, every), default=0)) > LONGEST_WORD:
         return f"a word of {longest} characters, and a job takes at most {LONGEST_WORD}"
     size = sum(len(word.encode()) for word in every)
-    return f"{size} bytes of words, and a job takes at most {MOST_BYTES}" if size > MOST_BYTES else ""
+    return f"{size} bytes of words, and a job takes at most {MOST_BYTES}" if size > MOST_BYTES else None
 
 
 def check_words(described: ExampleSet | Inputs, words: Vocabulary) -> None:

@@ -22,10 +22,10 @@ def has_nvidia_driver(root: Path = Path("/")) -> bool:
     return any(os.path.exists(root / sign) for sign in ("dev/nvidiactl", "proc/driver/nvidia/version"))
 
 
-def unused_gpu(cuda_build: bool, root: Path = Path("/")) -> str:
-    """A warning for `device: auto` that has ended on the CPU; '' on a machine without a GPU. cuda_build: torch was built with CUDA."""
+def unused_gpu(cuda_build: bool, root: Path = Path("/")) -> str | None:
+    """A warning for `device: auto` that has ended on the CPU; None on a machine without a GPU. cuda_build: torch was built with CUDA."""
     if not (is_jetson(root) or has_nvidia_driver(root)):
-        return ""
+        return None
     why = (
         "torch cannot open it; run `fog-agent install` again, and check that the driver fits this torch"
         if cuda_build

@@ -22,8 +22,8 @@ STUCK_S: Final = 5.0
 @dataclass(frozen=True, slots=True)
 class Answer(Generic[Value]):
     value: Value | None = None
-    failure: str = ""
-    """Why there is no value, for a person; '' if the call has returned."""
+    failure: str | None = None
+    """Why there is no value, for a person; None if the call has returned."""
 
 
 class _Call(Generic[Value]):

@@ -26,8 +26,8 @@ BUCKETS: Final = {stage: tuple(f"{stage}_le_{bound:g}" for bound in (*REQUEST_LE
 SECONDS: Final = {stage: f"request_{stage}_seconds" for stage in STAGES}
 
 
-def count_request(counters: dict[str, float], reason: str = "") -> None:
-    """Count a request that has ended. reason: of its error; '' if it was answered."""
+def count_request(counters: dict[str, float], reason: str | None = None) -> None:
+    """Count a request that has ended. reason: of its error; None if it was answered."""
     counters[REQUESTS] = counters.get(REQUESTS, 0.0) + 1.0
     if reason:
         name = ERRORS.get(reason, ERRORS["other"])

@@ -35,8 +35,8 @@ class Space(Protocol):
     """Room for large blobs on their way in. Without one, they are joined on the heap like the small ones."""
 
     @property
-    def problem(self) -> str:
-        """Why a message has to wait at its sender, for a person; '' if none does."""
+    def problem(self) -> str | None:
+        """Why a message has to wait at its sender, for a person; None if none does."""
         ...
 
     def has_room(self, size_bytes: int, purpose: Purpose) -> bool: ...

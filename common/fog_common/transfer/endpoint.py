@@ -262,8 +262,8 @@ class Endpoint:
         self._now, self._online = now, False
         self._sender.disconnected()
 
-    def on_frame(self, now: float, route: topics.Route, payload: frames.Payload) -> str:
-        """Take any payload; never raises. Returns '', or why the frame was dropped; it is counted in `rejected` and `blamed` then."""
+    def on_frame(self, now: float, route: topics.Route, payload: frames.Payload) -> str | None:
+        """Take any payload; never raises. Returns None, or why the frame was dropped; it is counted in `rejected` and `blamed` then."""
         self._now = now
         return self._guarded(now, route, payload, self._sealer)
 
@@ -351,14 +351,14 @@ class Endpoint:
 
     # -- inside ----------------------------------------------------------------------------
 
-    def _guarded(self, now: float, route: topics.Route, payload: frames.Payload, sealer: Sealer | None) -> str:
+    def _guarded(self, now: float, route: topics.Route, payload: frames.Payload, sealer: Sealer | None) -> str | None:
         """As on_frame. sealer: None for a frame that has no seal, or was opened before."""
         if route.plane == "cast" and route.sender == self.me.node and route.sender not in self._sender.outbox.lines:
-            return ""  # the broker returns our own cast
+            return None  # the broker returns our own cast
         try:
             if (frame := payload if sealer is None else self._opened(now, route, payload, sealer)) is not None:
                 self._take(now, route, frame)
-            return ""
+            return None
         except WireError as error:
             reason = error.reason
         except Exception:  # a fault of ours: what came of this sender may be half changed, and it offers it again

@@ -20,25 +20,27 @@ def is_before(version: str, other: str) -> bool:
     return first is not None and second is not None and [*map(int, first.groups())] < [*map(int, second.groups())]
 
 
-def mismatch(agent: str, oldest_coordinator: str) -> str:
-    """Why this coordinator and an agent of that version do not work together, after the node's name; '' if they do."""
+def mismatch(agent: str, oldest_coordinator: str) -> str | None:
+    """Why this coordinator and an agent of that version do not work together, after the node's name; None if they do."""
     if is_before(agent, OLDEST_PEER):
         return f"{_both(agent)}, which needs agents of {OLDEST_PEER} or later: upgrade the node"
     if is_before(VERSION, oldest_coordinator):
         return f"{_both(agent)}, but the agent needs {_numbers(oldest_coordinator)} or later: upgrade the coordinator"
-    return ""
+    return None
 
 
-def cannot_seal(agent: str) -> str:
-    """Why an agent of that version takes no part in sealed jobs, after the node's name; '' if its version is not the reason."""
+def cannot_seal(agent: str) -> str | None:
+    """Why an agent of that version takes no part in sealed jobs, after the node's name; None if its version is not the reason."""
     return (
-        f"{_both(agent)}; sealed jobs need {SEALS_SINCE} or later: upgrade the node, then `fogctl enroll` it" if is_before(agent, SEALS_SINCE) else ""
+        f"{_both(agent)}; sealed jobs need {SEALS_SINCE} or later: upgrade the node, then `fogctl enroll` it"
+        if is_before(agent, SEALS_SINCE)
+        else None
     )
 
 
-def cannot_serve_strings(agent: str) -> str:
-    """Why an agent of that version cannot read the deployment of a model with strings, after the node's name; '' if it can."""
-    return f"{_both(agent)}; models that take words need {STRINGS_SINCE} or later: upgrade the node" if is_before(agent, STRINGS_SINCE) else ""
+def cannot_serve_strings(agent: str) -> str | None:
+    """Why an agent of that version cannot read the deployment of a model with strings, after the node's name; None if it can."""
+    return f"{_both(agent)}; models that take words need {STRINGS_SINCE} or later: upgrade the node" if is_before(agent, STRINGS_SINCE) else None
 
 
 def _both(agent: str) -> str:

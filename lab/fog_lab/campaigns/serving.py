@@ -161,8 +161,8 @@ class ServingRun:
         rollout = self._rollout()
         return rollout.new if rollout.phase == "done" else rollout.old
 
-    def _astray(self) -> str:
-        """A node that does not serve the stable version alone, by its agent, the clients or the coordinator; '' if all do."""
+    def _astray(self) -> str | None:
+        """A node that does not serve the stable version alone, by its agent, the clients or the coordinator; None if all do."""
         stable = self._stable()
         for name, node in self.world.nodes.items():
             if node.profile.tier != "edge":
@@ -174,7 +174,7 @@ class ServingRun:
                 return f"{name} has (answering, loaded) {states}, not version {stable}"
         rollout = self._rollout()
         agrees = rollout.answering == {stable: len(self.world.nodes) - 1} and not rollout.behind
-        return "" if agrees else f"the coordinator shows {rollout.answering}, and behind {rollout.behind}"
+        return None if agrees else f"the coordinator shows {rollout.answering}, and behind {rollout.behind}"
 
     # -- files -------------------------------------------------------------------------------
 

@@ -293,7 +293,7 @@ class SplitRun(ServingRun):
             if (part := deployment.active.split) is not None and len(part.present) < len(part.blocks):
                 self._book.fetching_at[name] = self.world.kernel.now
 
-    def _astray(self) -> str:
+    def _astray(self) -> str | None:
         if self._due:
             return "an event is still to come"
         stable, cutting = self._stable(), self._serving().cutting
@@ -313,10 +313,10 @@ class SplitRun(ServingRun):
                 return f"{name} helps no entry"
             if why := _leftovers(host, deployment, chosen, cutting.plan.fallback):
                 return f"{name} {why}"
-        return ""
+        return None
 
 
-def _leftovers(host: Host, deployment: Deployment, chosen: Sequence[SegmentChain], fallback: bool) -> str:
+def _leftovers(host: Host, deployment: Deployment, chosen: Sequence[SegmentChain], fallback: bool) -> str | None:
     """The surplus of a node beside its part in the chosen chains."""
     task, version = deployment.task, chosen[0].version
     own = {chain for chain in chosen if task in chain.tasks} | ({SegmentChain(task, version)} if fallback and not deployment.segment else set())
@@ -324,4 +324,4 @@ def _leftovers(host: Host, deployment: Deployment, chosen: Sequence[SegmentChain
     if told != {version: own}:
         return f"is told {told}, not {own}"
     sessions = len({chain.blocks_of(task, len(BORDERS)) for chain in own}) + 1  # one block stays, to be timed again
-    return f"has loaded {len(host.refs)} sessions, and needs {sessions}" if len(host.refs) > sessions else ""
+    return f"has loaded {len(host.refs)} sessions, and needs {sessions}" if len(host.refs) > sessions else None

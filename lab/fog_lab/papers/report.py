@@ -89,15 +89,15 @@ def _grid(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     return "\n".join([line(columns), "|" + " --- |" * len(columns), *(line(row) for row in rows)])
 
 
-def write(folder: Path, experiment: Experiment, outcome: Outcome, data: dict[str, Any], gif: bool = False) -> tuple[list[Path], str]:
+def write(folder: Path, experiment: Experiment, outcome: Outcome, data: dict[str, Any], gif: bool = False) -> tuple[list[Path], str | None]:
     """Write NAME.md, NAME.json, NAME-PLOT.png and NAME-ANIMATION.svg to `folder`, which is made if it is missing. gif: each animation as .gif too.
 
-    Returns (files, reason without plots or '').
+    Returns (files, reason without plots or None).
     """
     folder.mkdir(parents=True, exist_ok=True)
     markdown, table = folder / f"{experiment.name}.md", folder / f"{experiment.name}.json"
     table.write_text(json.dumps(finite(data), indent=1, ensure_ascii=False, default=str) + "\n", encoding="utf-8")
-    written, why = [markdown, table], ""
+    written, why = [markdown, table], None
     if outcome.plots and find_spec("matplotlib") is None:
         why = "no plots: matplotlib is not installed; pip install 'foglearn[plot]'"
     else:

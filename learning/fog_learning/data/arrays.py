@@ -72,15 +72,15 @@ def holds(x: Array) -> bool:
     return x.dtype.kind != "f" or not x.size or bool(x.min() >= -MOST and x.max() <= MOST)  # false for NaN, too
 
 
-def unusable(value: str | float) -> str:
-    """Reason for which float32 does not hold a value: 'not a number'; '' if it does."""
+def unusable(value: str | float) -> str | None:
+    """Reason for which float32 does not hold a value: 'not a number'; None if it does."""
     try:
         number = float(value)
     except ValueError:
         return "not a number"
     if not isfinite(number):
         return "not a finite number"
-    return "" if abs(number) <= MOST else f"beyond {MOST:.1e}, the largest number that a model can hold"
+    return None if abs(number) <= MOST else f"beyond {MOST:.1e}, the largest number that a model can hold"
 
 
 def check_values(where: object, x: Array, offset: int = 0) -> None:

@@ -88,8 +88,8 @@ class Dataset:
     """Of the training rows, int64, each once: nodes know the same example by its id. None: see `no_ids`."""
     test_ids: Array | None = None
     """Of the test rows; None without `ids`."""
-    no_ids: str = ""
-    """Why the rows have no ids, for a person; '' if the files hold none."""
+    no_ids: str | None = None
+    """Why the rows have no ids, for a person; None if the files hold none."""
     origin: str = ""
     """Source of the set, for a person."""
     features: tuple[str, ...] = ()

@@ -19,10 +19,10 @@ ID: Final = "id"
 _WHOLE: Final = re.compile(r"([+-]?[0-9]{1,19})(\.0*)?")
 
 
-def found_ids(where: object, values: Sequence[str] | Array, named: bool) -> tuple[Array | None, str]:
-    """(ids, ''), or (None, why the values are none). named: the job says that they are: DataError where they are none."""
+def found_ids(where: object, values: Sequence[str] | Array, named: bool) -> tuple[Array | None, str | None]:
+    """(ids, None), or (None, why the values are none). named: the job says that they are: DataError where they are none."""
     try:
-        return ids_of(where, values), ""
+        return ids_of(where, values), None
     except DataError as error:
         if named:
             raise

@@ -90,7 +90,7 @@ class LabelledRows:
     """The person (subject, writer) behind each row."""
     ids: Array | None = None
     """int64, each once; None: see `no_ids`."""
-    no_ids: str = ""
+    no_ids: str | None = None
     """Why the rows have no ids, for a person."""
     columns: tuple[InputColumn, ...] = ()
     """As `Dataset.columns`; those of a test part also have the words of the training part."""

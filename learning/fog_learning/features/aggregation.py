@@ -21,8 +21,8 @@ def check_parameters(job: JobFile) -> None:
         raise ConfigError(f"aggregation.byzantine: {say.rule} with {say.byzantine} needs {say.least} nodes, the job has {nodes}; lower one of them")
 
 
-def refuse_rule(job: JobFile, who: str) -> None:
-    """ConfigError if the job's rule compares all updates in one place, and `who` has no such place. who: '' if there is one."""
+def refuse_rule(job: JobFile, who: str | None) -> None:
+    """ConfigError if the job's rule compares all updates in one place, and `who` has no such place. who: None if there is one."""
     rule, clip = job.averaging.rule, job.averaging.clip
     if who and rule not in ("mean", "clipped"):
         raise ConfigError(f"aggregation: {who} never have all updates in one place, which {rule} compares; expected mean or clipped")

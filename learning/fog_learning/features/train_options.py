@@ -75,12 +75,12 @@ def check_class_weights(weights: tuple[float, ...], classes: int) -> None:
         raise ConfigError(f"train.class_weights: {len(weights)} weights for {classes} classes; give one for each class, or use balanced")
 
 
-def _unsupported(job: JobFile, ops: tuple[Op, ...], key: str) -> str:
-    """The reason why the job's training ops do not support the key; '' if they do."""
+def _unsupported(job: JobFile, ops: tuple[Op, ...], key: str) -> str | None:
+    """The reason why the job's training ops do not support the key; None if they do."""
     modules = {row.function.partition(":")[0].removeprefix("fog_learning.") for row in ops if row.steps is not no_step}
     modules = {MOVING} if job.data.arrive is not None and MOVING in modules else modules - {MOVING}
     limits = [LIMITS.get(module, OTHERWISE) for module in sorted(modules)] or [OTHERWISE]
-    return next((reason for keys, reason in limits if key in keys), "")
+    return next((reason for keys, reason in limits if key in keys), None)
 
 
 def _check_schedule(job: JobFile) -> None:

@@ -51,22 +51,22 @@ class View(Struct, frozen=True, forbid_unknown_fields=True):
         shift, divide, features = self.of(whole.shift), self.of(whole.divide), self.of(whole.features)
         return replace(whole, shape=self.shape(whole.shape), shift=shift, divide=divide, features=features)
 
-    def misfit(self, whole: tuple[int, ...]) -> str:
-        """Why examples of this shape have no such view, for a person; '' if they do."""
+    def misfit(self, whole: tuple[int, ...]) -> str | None:
+        """Why examples of this shape have no such view, for a person; None if they do."""
         if self.channels and max(self.channels) >= whole[0]:
             return f"channel {max(self.channels)}, but its examples have shape {list(whole)}, so the last channel or column is {whole[0] - 1}"
         if self.transform != "none" and len(whole) != 3:
             return f"{self.transform}, which needs images (channels, height, width), but its examples have shape {list(whole)}"
-        return ""
+        return None
 
 
 WHOLE = View()
 """Examples as the data set has them."""
 
 
-def unequal(views: dict[str, View], whole: tuple[int, ...] | None) -> str:
-    """'a: 3, b: 6 channels' if the views' examples differ in shape; '' if not, or if that depends on the data set (whole None)."""
+def unequal(views: dict[str, View], whole: tuple[int, ...] | None) -> str | None:
+    """'a: 3, b: 6 channels' if the views' examples differ in shape; None if not, or if that depends on the data set (whole None)."""
     counts = {name: len(view.channels) or (whole[0] if whole else 0) for name, view in views.items()}
     if len({count for count in counts.values() if count}) < 2:
-        return ""
+        return None
     return ", ".join(f"{name}: {count or 'all'}" for name, count in counts.items()) + " channels or columns"

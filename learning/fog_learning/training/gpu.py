@@ -20,7 +20,7 @@ def gpu_problem(torch: Any, wanted: str) -> str | None:
     if not torch.cuda.is_available():
         if wanted == "cuda":
             return "nodes.device is cuda, but torch finds no CUDA device on this node; use auto or cpu"
-        return unused_gpu(torch.version.cuda is not None) or None
+        return unused_gpu(torch.version.cuda is not None)
     outcome = "cuda, but" if wanted == "cuda" else "auto and this job computes on the CPU:"
     return (
         f"nodes.device is {outcome} torch {torch.__version__} finds a GPU on which its first operation fails ({_first_error(torch)}); "

@@ -57,13 +57,13 @@ def _checked_file(document: config.Document, reported: Collection[str] = (), *, 
     return job
 
 
-def shape_unsaid(job: JobFile) -> str:
-    """Lack of a model shape, for a person; '' unless each node has files of its own and neither their name nor the job gives the shape."""
+def shape_unsaid(job: JobFile) -> str | None:
+    """Lack of a model shape, for a person; None unless each node has files of its own and neither their name nor the job gives the shape."""
     if job.data.local and known_shape(job.data.name) is None and not job.shape_said and "registry" not in job.model:
         keys = "model.input_shape" if job.regression or job.finds_anomalies else "model.input_shape and model.classes"
         keys = "model.classes" if is_pretrained(job.model) or (job.data.image and job.data.image.size) else keys
         return f"each node has its own {job.data.name}, so the model's shape cannot be read from the data; set {keys}"
-    return ""
+    return None
 
 
 def job_from(spec: Mapping[str, Any], source: str = "") -> JobFile:

@@ -26,8 +26,8 @@ def asking(spec: dict[str, Any], model: CellModel) -> dict[str, Any]:
     return {**spec, "participation": {**(spec.get("participation") or {"fraction": 1.0}), "grants": True}}
 
 
-def _not_over_air(job: JobFile, method: Method) -> str:
-    """The key that cannot work over the air, the reason and the remedy; '' without one."""
+def _not_over_air(job: JobFile, method: Method) -> str | None:
+    """The key that cannot work over the air, the reason and the remedy; None without one."""
     if job.rounds is not None:
         return "rounds: over the air all nodes of a round send at the same time; remove the section"
     if not method.summed:
@@ -43,4 +43,4 @@ def _not_over_air(job: JobFile, method: Method) -> str:
         return f"aggregation: {job.averaging.rule} looks at each update, and the air gives only their sum; set aggregation: mean"
     if job.stragglers.late == "accept":
         return "stragglers.late: a late update has missed the transmission of its round; set late: drop"
-    return ""
+    return None

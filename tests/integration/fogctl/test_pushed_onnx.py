@@ -60,7 +60,7 @@ class Served:
         return self.signature
 
     def infer(self, inputs, id="", deadline_s=0.0, version=0):
-        assert request_problem(InferRequest(tuple(inputs)), self.signature) == ""
+        assert request_problem(InferRequest(tuple(inputs)), self.signature) is None
         self.requests += 1
         outputs = _alone(self.session, feed_of(tuple(inputs)), self.session.begin(self.requests))
         assert isinstance(outputs, tuple), outputs

@@ -60,16 +60,16 @@ class RowGate:
         self._node, self._sharing, self._policy = node, sharing, policy
         self._known: tuple[Table, MayMove] | None = None
 
-    def refusal(self, table: Table, message: Any, sender: str, receiver: str) -> str:
-        """Why a message with rows may not go from one node to another, see `row_refusal`; '' if it may, or has none."""
+    def refusal(self, table: Table, message: Any, sender: str, receiver: str) -> str | None:
+        """Why a message with rows may not go from one node to another, see `row_refusal`; None if it may, or has none."""
         if not isinstance(message, RowMessage):
-            return ""
+            return None
         if not (table.has_task(sender) and table.has_task(receiver)):
             return "one of them has no task in the job"
         if why := row_refusal(self._sharing, self._sharer(table, sender), self._sharer(table, receiver)):
             return why
         passed = isinstance(message, PassedRows) and not self.may_move(table).all_may(message.owners, receiver)
-        return "not all owners of the samples allow it" if passed else ""
+        return "not all owners of the samples allow it" if passed else None
 
     def may_move(self, table: Table) -> MayMove:
         """The same for the ops of the job."""

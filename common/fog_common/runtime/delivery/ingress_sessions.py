@@ -45,8 +45,8 @@ class IngressSessions:
         """By session, in the order of their last frames."""
         self._size_bytes = 0
 
-    def on_frame(self, now: float, table: Table, route: Route, payload: bytes) -> str:
-        """Pass any frame to the endpoint, that of a session under the session's name. Returns '', or why it was dropped."""
+    def on_frame(self, now: float, table: Table, route: Route, payload: bytes) -> str | None:
+        """Pass any frame to the endpoint, that of a session under the session's name. Returns None, or why it was dropped."""
         if SESSION_MARK in route.sender and table.is_ingress(route.sender):  # a user of the broker who is named like a session
             return "stranger"
         if payload[:1] != MAGIC or len(payload) < HEAD.size or not table.is_ingress(route.sender):

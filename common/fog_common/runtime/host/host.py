@@ -202,11 +202,11 @@ class Host:
         self._hosted.acknowledge(seen)
         self._hosted.change(urgent=True)
 
-    def on_frame(self, now: float, route: topics.Route, payload: bytes) -> str:
-        """A frame of the bus for this host's inbox. Returns '', or why it was dropped."""
+    def on_frame(self, now: float, route: topics.Route, payload: bytes) -> str | None:
+        """A frame of the bus for this host's inbox. Returns None, or why it was dropped."""
         if route.kind != self.me.kind:
             self._hosted.count("rejected_unknown_topic_total")  # some brokers deliver more than the filters match
-            return ""
+            return None
         why = self._hosted.sessions.on_frame(now, self._hosted.table, route, payload)
         self._pump(now)
         return why

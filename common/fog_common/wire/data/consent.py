@@ -78,33 +78,33 @@ class Sharer(Struct, frozen=True):
     terms: RowTerms = RowTerms()
 
 
-def row_refusal(sharing: Sharing, sender: Sharer, receiver: Sharer) -> str:
-    """Why rows of the sender may not move to the receiver, without their names; '' if they may."""
+def row_refusal(sharing: Sharing, sender: Sharer, receiver: Sharer) -> str | None:
+    """Why rows of the sender may not move to the receiver, without their names; None if they may."""
     if sender.node == receiver.node:
-        return ""
+        return None
     if why := _job_refusal(sharing, sender, receiver):
         return f"{why} (privacy.share_samples)"
     if sender.terms.rows_to is not None and not sender.terms.rows_to.holds(receiver.node, receiver.site):
         return "the sender's agent does not allow it (policy.rows_to in its configuration)"
     if receiver.terms.rows_from is not None and not receiver.terms.rows_from.holds(sender.node, sender.site):
         return "the receiver's agent does not allow it (policy.rows_from in its configuration)"
-    return "" if receiver.terms.sees else "the receiver has no right to see_samples (`fogctl node set`)"
+    return None if receiver.terms.sees else "the receiver has no right to see_samples (`fogctl node set`)"
 
 
-def _job_refusal(sharing: Sharing, sender: Sharer, receiver: Sharer) -> str:
+def _job_refusal(sharing: Sharing, sender: Sharer, receiver: Sharer) -> str | None:
     match sharing:
         case True | "fleet":
-            return ""
+            return None
         case False | "none" | ():
             return "the job shares no samples"
         case "site":
-            return "" if sender.site == receiver.site else "the job shares samples only within a site"
+            return None if sender.site == receiver.site else "the job shares samples only within a site"
         case names:
-            return "" if receiver.node in names else f"the job shares samples only with {', '.join(names)}"
+            return None if receiver.node in names else f"the job shares samples only with {', '.join(names)}"
 
 
-def request_refusal(entry: Sharer, policy: RowPolicies, receiver: Sharer, inputs: bool) -> str:
-    """Why a node may not compute on the requests of an entry, without their names; '' if it may.
+def request_refusal(entry: Sharer, policy: RowPolicies, receiver: Sharer, inputs: bool) -> str | None:
+    """Why a node may not compute on the requests of an entry, without their names; None if it may.
 
     policy: of the entry. inputs: the receiver gets them as they came, and not activations.
     """

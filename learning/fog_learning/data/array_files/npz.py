@@ -89,14 +89,14 @@ def _part(file: Path, kind: str, columns: Columns) -> LabelledRows | None:
             if groups is not None and groups.shape != inputs.shape[:1]:
                 groups = None
             inputs = inputs if isinstance(inputs, LazyRows) else channels_first(for_torch(f"{file}, array {x}", inputs))
-            ids, no_ids = _ids(file, exact.get(f"{columns.id or ID}{suffix}"), len(inputs), columns) if columns.with_ids else (None, "")
+            ids, no_ids = _ids(file, exact.get(f"{columns.id or ID}{suffix}"), len(inputs), columns) if columns.with_ids else (None, None)
             targets = None if labels is None else of_array(f"{file}, array {y}", labels, columns.numbers)
             return LabelledRows(file, inputs, targets, groups, ids, no_ids)
     return None
 
 
-def _ids(file: Path, name: str | None, rows: int, columns: Columns) -> tuple[Array | None, str]:
-    """(ids, ''), or (None, why there are none); DataError in place of the latter if the job names their array. name: its name in the file."""
+def _ids(file: Path, name: str | None, rows: int, columns: Columns) -> tuple[Array | None, str | None]:
+    """(ids, None), or (None, why there are none); DataError in place of the latter if the job names their array. name: its name in the file."""
     try:
         if name is None:
             raise DataError(
@@ -109,7 +109,7 @@ def _ids(file: Path, name: str | None, rows: int, columns: Columns) -> tuple[Arr
                 f"{file}: x has {rows} rows and {name} {len(ids)}; they need the same number of rows",
                 "the inputs and the ids need the same number of rows",
             )
-        return ids, ""
+        return ids, None
     except DataError as error:
         if columns.id is not None:
             raise

@@ -41,7 +41,7 @@ def load_folders(name: str, place: Path, columns: Columns) -> Dataset | None:
     rows = {file: row for row, file in enumerate(every) if row not in reader.broken}
     for root, each, found in zip(roots, classes, files, strict=True):
         images, labels = [file for file in found if file in rows], _labels(root, each, rows)
-        ids, no_ids = found_ids(f"{root}, names of the images", [file.stem for file in images], named=False) if columns.with_ids else (None, "")
+        ids, no_ids = found_ids(f"{root}, names of the images", [file.stem for file in images], named=False) if columns.with_ids else (None, None)
         pixels = reader.rows([rows[file] for file in images])
         parts.append(LabelledRows(root, pixels, values_of(root, labels) if columns.numbers else labels, ids=ids, no_ids=no_ids))
     notes = (*reader.notes, *_left_out(place, every))

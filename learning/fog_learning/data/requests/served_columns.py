@@ -46,11 +46,11 @@ def is_by_name(given: Collection[object], signature: Signature) -> bool:
     return any(name in given and name not in inputs for name in signature.features)
 
 
-def lacking_columns(given: Collection[object], signature: Signature) -> str:
-    """Why values with these names are not all columns of the model, as the end of a sentence; '' if they are."""
+def lacking_columns(given: Collection[object], signature: Signature) -> str | None:
+    """Why values with these names are not all columns of the model, as the end of a sentence; None if they are."""
     if lacking := [name for name in signature.features if name not in given]:
         return f"has no column {some_names(lacking)}, which the model takes"
-    return "cannot name the model's columns, since two have the same name" if len(set(signature.features)) < len(signature.features) else ""
+    return "cannot name the model's columns, since two have the same name" if len(set(signature.features)) < len(signature.features) else None
 
 
 def column_order(signature: Signature) -> str:

@@ -24,10 +24,10 @@ def kinds_of(described: ExampleSet | Inputs) -> tuple[ColumnKind, ...]:
     return tuple(column.kind for column in columns)
 
 
-def too_many_words(names: Sequence[str], words: Vocabulary) -> str:
-    """A sentence for a person if the words of these columns are beyond the limits; otherwise ''."""
+def too_many_words(names: Sequence[str], words: Vocabulary) -> str | None:
+    """A sentence for a person if the words of these columns are beyond the limits; otherwise None."""
     if not (why := excess(words)):
-        return ""
+        return None
     largest = max(zip(names, words, strict=True), key=lambda column: sum(map(len, column[1])))[0]
     return f"the columns have {why}; leave out a column such as {largest} with data.ignore"
 

@@ -193,6 +193,7 @@ def labelled(source: TableFiles, table: Table, choice: Choice, columns: Columns,
     """Make rows of what `read_chosen` gave. It takes the features out of `table`. dtype: as for `feature_matrix`. own: as `Dataset.columns`."""
     where = source.files[0] if len(source.files) == 1 else source.files[0].parent
     y = None if choice.label is None else labels_of(table, choice.label, source.names[choice.label])
+    no_ids: str | None
     ids, no_ids = None, f"{where} has no column id; set data.id if it has another name"
     if choice.id is not None:
         ids, no_ids = found_ids(where, texts_of(table.columns[choice.id]), named=columns.id is not None)

@@ -66,9 +66,9 @@ class Converter(Machine, kw_only=True):
         done, self.done = self.done, True
         return [] if done else [finish]
 
-    def _without_table(self, rows: float | None) -> str:
+    def _without_table(self, rows: float | None) -> str | None:
         if rows or not self.wants_table:
-            return ""
+            return None
         if rows is None:
             return f"thresholds need the accuracy of the side heads, but {self.node} {_WITHHOLDS}; choose another node"
         return (
@@ -76,7 +76,7 @@ class Converter(Machine, kw_only=True):
             "choose another node, or train with a larger model.exit_holdout"
         )
 
-    def _refusal(self) -> str:
+    def _refusal(self) -> str | None:
         if not judged_metric(self.lost) and self.precision == "int8":
             why = "has held-out targets that do not vary" if self.lost else _WITHHOLDS
             return f"int8 needs a measurement of the accuracy that it loses, but {self.node} {why}; choose another node"

@@ -226,7 +226,7 @@ def check(job: JobFile, plan: Plan) -> None:
     if plan.deep and MODELS.get(str(job.model.get("name"))) is not None:  # a user's own module is checked on a node, by the preflight
         _check_deep(job, plan)
     sideways = _mode(job, plan) != "vertical" and (job.compression is None or plan.compressed != "all")
-    refuse_rule(job, "clusters that average among themselves (method.mode: d2d or auto)" if sideways else "")
+    refuse_rule(job, "clusters that average among themselves (method.mode: d2d or auto)" if sideways else None)
     if plan.deep and job.averaging.rule == "clipped":
         raise ConfigError("aggregation: clipped measures updates of all blocks, which method.deep leaves out at times; choose another rule")
     if job.stragglers.late == "accept":

@@ -74,12 +74,12 @@ class Collection(Struct):
         if name not in self.due:
             self.due.append(name)
 
-    def ran(self, event: Ran | Failed) -> str:
-        """Take the end of an op for the first model that is due. Returns why the job cannot go on, or ''."""
+    def ran(self, event: Ran | Failed) -> str | None:
+        """Take the end of an op for the first model that is due. Returns why the job cannot go on, or None."""
         name, self.busy = self.due[0], False
         if isinstance(event, Ran) and event.tag[1] == "like":
             self.like = event.refs["weights"]
-            return ""
+            return None
         if isinstance(event, Ran):
             self.sum = event.refs["sum"]
         elif event.tag[1] == "like" and not self.borrows:
@@ -88,7 +88,7 @@ class Collection(Struct):
             self.refusal = self.refusal or f"the model of {name} was refused: {printable(event.why, 300)}"
             self.like = None if self.borrows and self.sum is None else self.like
         self._drop(name, "averaged" if isinstance(event, Ran) else "refused")
-        return ""
+        return None
 
     def advance(self, now: float) -> list[Command]:
         """Give up peers whose time is over, ask the next ones, and begin the next op. The last op has the tag (TAG, "mean")."""

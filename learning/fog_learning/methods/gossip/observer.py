@@ -183,7 +183,7 @@ class Observer(Machine):
                 given_up = [command for number in unanswered for command in self._evaluated(number, {})]
                 return [*given_up, *self._evaluate(self.round, self.result, now)]
             case Ran(tag) | Failed(tag) if tag[0] == TAG and self.collection is not None and not self.collection.closed:
-                return self.ledger.fail(why) if (why := self.collection.ran(event)) else []
+                return self.ledger.fail(problem) if (problem := self.collection.ran(event)) else []
             case Failed((what, *_), why):
                 doing = {"rated": "the evaluation", TAG: "averaging the peers' models"}.get(str(what), "measuring the disagreement")
                 return self.ledger.fail(f"{doing} failed: {why}")

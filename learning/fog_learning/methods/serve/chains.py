@@ -112,6 +112,7 @@ class Ways(Struct):
         for version, release in parts.releases.items():
             assert release.split is not None
             troubles = [release.split.why] if release.split.why else []
+            why: str | None
             for chain in release.split.chains:
                 record = self.records[chain.key] = records.get(chain.key) or ChainRecord()
                 part = BlockSpan.of(chain, chain.entry, release)
@@ -126,6 +127,7 @@ class Ways(Struct):
                     if not (why := record.why if now < record.rests_until else self._unready(chain)):
                         self.best.setdefault(version, way)
                 if version not in self.best:
+                    assert why is not None
                     troubles.append(why)
                     self.awaited += [hop.task for hop in chain.hops if hop.task in self.live and not self._is_ready_at(hop.task, chain)]
             if troubles or version not in self.best:
@@ -138,8 +140,8 @@ class Ways(Struct):
     def _is_ready_at(self, task: str, chain: SegmentChain) -> bool:
         return task in self.said and chain.key in self.said[task].ready
 
-    def _unready(self, chain: SegmentChain) -> str:
+    def _unready(self, chain: SegmentChain) -> str | None:
         for hop in chain.hops:
             if not self._is_ready_at(hop.task, chain):
                 return f"{hop.task} {'has not reported that it is ready' if hop.task in self.live else 'does not run'}"
-        return ""
+        return None

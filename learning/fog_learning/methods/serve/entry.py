@@ -401,7 +401,7 @@ class EntryTask(Machine, kw_only=True):
         return self._reply(caller, InferRefusal(reason, why, caller.id, caller.digest))
 
     def _reply(self, caller: Caller, reply: InferReply) -> Command:
-        count_request(self.counters, reply.reason if isinstance(reply, InferRefusal) else "")
+        count_request(self.counters, reply.reason if isinstance(reply, InferRefusal) else None)
         return Respond(caller.to, reply) if isinstance(caller.to, int) else Send(caller.to, reply)
 
     # -- versions --------------------------------------------------------------------------

@@ -90,7 +90,14 @@ class SplitEntry(EntryTask, kw_only=True):
         version = self.versions.answering or next(iter(self.parts.releases), 0)
         rows = {end: int(self.counters.get(name, 0)) for end, name in ROWS.items()}
         split = SplitState(
-            self.parts.block_s(), self.prober.figures(), taken, draining, self.byte_inputs, sum(rows.values()), rows["exit"], self._trouble(version)
+            self.parts.block_s(),
+            self.prober.figures(),
+            taken,
+            draining,
+            self.byte_inputs,
+            sum(rows.values()),
+            rows["exit"],
+            self._trouble(version) or "",
         )
         loaded = {*self.versions.loaded, *(each.runner.version for each in self._open())}  # a rollout ends only after their requests
         return replace(super().serving(), loaded=tuple(sorted(loaded))[-MOST_VERSIONS:], loading=self.parts.loading, split=split)
@@ -285,7 +292,7 @@ class SplitEntry(EntryTask, kw_only=True):
         self.queue.put_back([each for number in numbers for each in self.flights.pop(number).requests if not each.refused])
 
     def _give_up(self, admitted: Admitted, reason: RefusalReason, why: str) -> Command:
-        trouble = self._trouble(admitted.runner.version) if reason == "deadline" else ""
+        trouble = self._trouble(admitted.runner.version) if reason == "deadline" else None
         return super()._give_up(admitted, reason, f"{why}: {trouble}" if trouble else why)
 
     def _absent(self, version: int) -> tuple[RefusalReason, str]:
@@ -295,8 +302,8 @@ class SplitEntry(EntryTask, kw_only=True):
             why = f"version {version} is not ready: {trouble}; try again later"
         return reason, why
 
-    def _trouble(self, version: int) -> str:
-        return self.ways.troubles.get(version, "")
+    def _trouble(self, version: int) -> str | None:
+        return self.ways.troubles.get(version)
 
     # -- time --------------------------------------------------------------------------------
 

@@ -35,8 +35,8 @@ class Strikes(Struct):
             self.rows.setdefault(peer.task, peer.examples)
         return not self.is_out(peer.task)
 
-    def overstated(self, task: str, examples: int) -> str:
-        """Reason for which an update cannot have so many examples; '' if it can. A node that told no number may have as many as any other."""
+    def overstated(self, task: str, examples: int) -> str | None:
+        """Reason for which an update cannot have so many examples; None if it can. A node that told no number may have as many as any other."""
         most = MOST_EXAMPLES
         if self.may_have == "own":
             most = self.rows.get(task) or max(self.rows.values(), default=MOST_EXAMPLES)
@@ -44,7 +44,7 @@ class Strikes(Struct):
             most = sum(self.rows.values()) or MOST_EXAMPLES
         if not examples:
             return "it has no examples"
-        return f"it claims {examples} examples, the node has {most}" if not 0 < examples <= most else ""
+        return f"it claims {examples} examples, the node has {most}" if not 0 < examples <= most else None
 
     def refuse(self, task: str, why: str) -> bool:
         """Count a refused update; returns whether the task's node is out now."""

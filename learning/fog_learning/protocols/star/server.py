@@ -421,7 +421,7 @@ class Server(ServerWithChannel):
         """The reason to refuse the update of a training without looking at its weights."""
         if update.weights is None and not self.channel.holds_back:
             return "it has no weights"
-        return self.strikes.overstated(self.trainers.owners[update.slots.members[0]], update.examples) or None
+        return self.strikes.overstated(self.trainers.owners[update.slots.members[0]], update.examples)
 
     def _is_void(self, update: Update) -> bool:
         """Whether a method has a reason of its own to drop the update as late."""

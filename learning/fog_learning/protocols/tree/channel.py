@@ -88,9 +88,9 @@ class HeadChannel(Struct):
         """Return what the sum waits for. deserted, empty: as in ClusterHead."""
         return None
 
-    def problems(self) -> str:
-        """Return what has gone wrong with the sums, for the user, or ''."""
-        return ""
+    def problems(self) -> str | None:
+        """Return what has gone wrong with the sums, for the user, or None."""
+        return None
 
 
 class MemberChannel(Struct):

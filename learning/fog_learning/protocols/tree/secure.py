@@ -79,8 +79,8 @@ class SecureHeadChannel(Struct):
             return Waiting(f"a cluster with enough {TOO_FEW}", answers, SMALLEST_GROUP, empty, since)
         return self.secure.waiting()
 
-    def problems(self) -> str:
-        return self.secure.note()
+    def problems(self) -> str | None:
+        return self.secure.note() or None
 
 
 class SecureMemberChannel(Struct):

@@ -63,11 +63,11 @@ def exit_sets(blocks: Sequence[str]) -> list[tuple[str, ...]]:
     return [chosen for size in range(1, len(blocks) + 1) for chosen in combinations(blocks, size)]
 
 
-def table_problem(export: Export) -> str:
-    """Why the table that a node has handed in cannot be one of this export; '' if it can, or there is none."""
+def table_problem(export: Export) -> str | None:
+    """Why the table that a node has handed in cannot be one of this export; None if it can, or there is none."""
     table = export.exit_table
     if table is None:
-        return ""
+        return None
     if not export.exits or [each.blocks for each in table.counts] != exit_sets(list(export.exits)):
         return "it is not that of the model's side heads"
     if table.rows < LEAST_ROWS:
@@ -81,4 +81,4 @@ def table_problem(export: Export) -> str:
             spoiled + mended <= sum(ended) <= table.rows for spoiled, mended, *ended in zip(each.spoiled, each.mended, *each.ended, strict=True)
         ):
             return "its counts contradict each other"
-    return ""
+    return None

@@ -101,8 +101,8 @@ def _exit_table(backend: ExportBackend, files: ExportFiles, node: str) -> ExitTa
     return exit_table(heads, whole, rows.labels)
 
 
-def _unrated(backend: ExportBackend) -> str:
-    """Why this node's rows may not be used; '' if they may."""
+def _unrated(backend: ExportBackend) -> str | None:
+    """Why this node's rows may not be used; None if they may."""
     data = backend.job.data
     if backend.card.sources and data.local:
         return "each source of the model has its data on a different node"
@@ -111,4 +111,4 @@ def _unrated(backend: ExportBackend) -> str:
         return f"the ranges of fewer than {LEAST_CALIBRATION_ROWS} training examples would reveal too much about each"
     if data.local and rows < data.min_rows:
         return f"fewer than {data.min_rows} training examples (data.min_rows) would reveal too much about each"
-    return "" if len(backend.dataset.test_y) else f"data set {data.name} has no held-out examples here"
+    return None if len(backend.dataset.test_y) else f"data set {data.name} has no held-out examples here"

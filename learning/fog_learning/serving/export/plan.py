@@ -28,8 +28,8 @@ def judged_metric(lost: Mapping[str, float]) -> str:
     return next((name for name in ("accuracy", "r2") if name in lost), "")
 
 
-def loss_refusal(precision: Precision, lost: Mapping[str, float], rows: int, node: str) -> str:
-    """Why an export that loses so much on so many held-out rows does not count; '' if it does."""
+def loss_refusal(precision: Precision, lost: Mapping[str, float], rows: int, node: str) -> str | None:
+    """Why an export that loses so much on so many held-out rows does not count; None if it does."""
     metric = judged_metric(lost)
     if precision == "int8" and (rated := rows if metric else 0) < LEAST_HELD_OUT_ROWS:
         return (
@@ -40,7 +40,7 @@ def loss_refusal(precision: Precision, lost: Mapping[str, float], rows: int, nod
             f"{precision} loses {100 * lost[metric]:.2f} points of {metric} on {rows} held-out examples of {node}, more than {100 * MOST_LOST:g}; "
             "use a higher precision"
         )
-    return ""
+    return None
 
 
 class ExportPlan(Struct, frozen=True, forbid_unknown_fields=True):

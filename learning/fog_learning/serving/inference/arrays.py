@@ -34,8 +34,8 @@ def holds_nan(array: NDArray[Any]) -> bool:
     return array.dtype.kind == "f" and bool(np.count_nonzero(np.isnan(array)))
 
 
-def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str:
-    """Why the model does not take the values of this input, without one of them; '' if it does. array: of the input's shape."""
+def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str | None:
+    """Why the model does not take the values of this input, without one of them; None if it does. array: of the input's shape."""
     if (declared := signature.declared) and _has_unscaled_row(array, *declared.value_range):
         low, high = declared.value_range
         return (
@@ -43,7 +43,7 @@ def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str:
             f"scale them as training did, or send the {signature.media_noun}'s file (with an older fogctl, upgrade it)"
         )
     if not signature.columns and not (signature.finite and array.dtype.kind == "f" and np.count_nonzero(np.isfinite(array)) < array.size):
-        return ""
+        return None
     columns = next((columns for spec, columns in column_inputs(signature) if spec.name == name), ())
     if signature.columns:
         return _columns_problem(columns, array)
@@ -60,7 +60,7 @@ def _has_unscaled_row(array: NDArray[Any], low: float, high: float) -> bool:
     return bool((beyond == beyond.round()).all(1).any())
 
 
-def _columns_problem(columns: tuple[ServedColumn, ...], array: NDArray[Any]) -> str:
+def _columns_problem(columns: tuple[ServedColumn, ...], array: NDArray[Any]) -> str | None:
     values = np.moveaxis(array, 1, -1)
     kinds, needed = np.array([column.kind for column in columns]), np.array([not column.optional for column in columns])
     missing = values == "" if array.dtype == object else np.isnan(values)
@@ -73,4 +73,4 @@ def _columns_problem(columns: tuple[ServedColumn, ...], array: NDArray[Any]) -> 
         if wrong.any():
             place = np.unravel_index(wrong.argmax(), wrong.shape)
             return f"column {printable(columns[place[-1]].name, 128)!r}, row {place[0] + 1}: {why}"
-    return ""
+    return None

@@ -48,8 +48,8 @@ HOW_TO_DECLARE: Final = (
 )
 
 
-def request_problem(request: InferRequest, signature: Signature) -> str:
-    """Why the model cannot take the request, for a person; '' if it can."""
+def request_problem(request: InferRequest, signature: Signature) -> str | None:
+    """Why the model cannot take the request, for a person; None if it can."""
     if is_media(request.inputs, signature):
         return _media_problem(request.inputs[0], signature) or _outputs_problem(request, signature)
     given, padded = {tensor.name: tensor for tensor in request.inputs}, bool(signature.lengths)
@@ -71,7 +71,7 @@ def is_media(inputs: Sequence[InferTensor], signature: Signature) -> bool:
     return signature.takes_media and len(inputs) == 1 and inputs[0].datatype == "BYTES"
 
 
-def _media_problem(tensor: InferTensor, signature: Signature) -> str:
+def _media_problem(tensor: InferTensor, signature: Signature) -> str | None:
     spec, kind = signature.inputs[0], f"{signature.media_noun}s"
     if not tensor.shape or not tensor.shape[0] or tensor.shape[1:] not in ((), (1,)):
         return f"input {tensor.name!r} has shape {list(tensor.shape)}; that of {kind} is [their number]"
@@ -83,19 +83,19 @@ def _media_problem(tensor: InferTensor, signature: Signature) -> str:
         (unpacked_bytes if signature.takes_files else unpacked_texts)(tensor.data, tensor.shape[0])
     except ValueError as error:
         return f"input {tensor.name!r} {error}"
-    return ""
+    return None
 
 
-def _outputs_problem(request: InferRequest, signature: Signature) -> str:
+def _outputs_problem(request: InferRequest, signature: Signature) -> str | None:
     if request.outputs:
         if unknown := set(request.outputs) - {spec.name for spec in signature.outputs}:
             return f"the model has no output {min(unknown)!r}, only {_names(signature.outputs)}"
         if len(set(request.outputs)) < len(request.outputs):
             return "an output is requested twice"
-    return ""
+    return None
 
 
-def _tensor_problem(tensor: InferTensor, spec: TensorSpec) -> str:
+def _tensor_problem(tensor: InferTensor, spec: TensorSpec) -> str | None:
     if tensor.datatype != spec.datatype:
         return f"has datatype {tensor.datatype}, the model takes {spec.datatype}"
     if not fits(tensor.shape, spec.shape):
@@ -107,8 +107,8 @@ def _tensor_problem(tensor: InferTensor, spec: TensorSpec) -> str:
     return data_problem(tensor)
 
 
-def data_problem(tensor: InferTensor) -> str:
-    """Why the data is not that of the tensor's shape and datatype, as the end of a sentence; '' if it is."""
+def data_problem(tensor: InferTensor) -> str | None:
+    """Why the data is not that of the tensor's shape and datatype, as the end of a sentence; None if it is."""
     if tensor.datatype == "BYTES":
         try:
             unpacked_texts(tensor.data, prod(tensor.shape))
@@ -116,7 +116,7 @@ def data_problem(tensor: InferTensor) -> str:
             return str(error)
     elif len(tensor.data) != (size := prod(tensor.shape) * ITEM_BYTES[tensor.datatype]):
         return f"has {len(tensor.data)} bytes, its shape {list(tensor.shape)} needs {size}"
-    return ""
+    return None
 
 
 def _names(tensors: Sequence[InferTensor | TensorSpec]) -> str:
@@ -144,10 +144,10 @@ def has_rows(signature: Signature) -> bool:
     return signature.batches or all(spec.shape[:1] == (1,) for spec in (*signature.inputs, signature.outputs[0]))
 
 
-def why_no_labels(signature: Signature) -> str:
-    """Why the requests of a model cannot be captured and labelled; '' if they can."""
+def why_no_labels(signature: Signature) -> str | None:
+    """Why the requests of a model cannot be captured and labelled; None if they can."""
     if not is_classifier(signature):
         return "labels need a classifier with named classes (a Learner names them in its attribute `classes`)"
     if not has_rows(signature) or (has_free_axes(signature) and not signature.text):
         return "labels need a model whose examples are independent and of one size"
-    return ""
+    return None

@@ -158,7 +158,7 @@ class ChosenGraph:
     def run(self, outputs: list[str], feed: Feed, options: Terminable | None = None) -> Outputs:
         if (chosen := self._chosen) is None:
             return self._cpu.run(outputs, feed, options)
-        until, why = time.monotonic() + self._patience_s, ""
+        until, why = time.monotonic() + self._patience_s, None
         try:
             arrays = chosen[1].run(outputs, feed, lambda: time.monotonic() < until and not (options is not None and options.terminate))
         except ProviderError as error:
@@ -174,8 +174,8 @@ class ChosenGraph:
         """On the CPU, so that a rollout compares two versions alike while one of them still waits for its provider."""
         return self._cpu.seconds(outputs, feed)
 
-    def _tried(self, remote: RemoteGraph) -> str:
-        """Why the provider cannot have the graph, or ''."""
+    def _tried(self, remote: RemoteGraph) -> str | None:
+        """Why the provider cannot have the graph, or None."""
         read, export, max_batch, fixed = self._source
         names = [spec.name for spec in export.signature.outputs] if len(export.signature.outputs) > 1 else []
 

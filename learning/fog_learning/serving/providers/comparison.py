@@ -18,8 +18,8 @@ TOLERANCE: Final[dict[Precision, float]] = {"float32": 1e-4, "float16": 1e-2, "i
 With float16 a provider may compute in the type of the weights, and with int8 an activation may be rounded to the neighbouring step."""
 
 
-def disagreement(cpu: Callable[[Feed], Outputs], other: Callable[[Feed], Outputs], export: Export, max_batch: int, fixed: Feed) -> str:
-    """How the answers of `other` differ, for a person; '' if they agree. fixed: inputs beside the signature's. Errors are those of `other`."""
+def disagreement(cpu: Callable[[Feed], Outputs], other: Callable[[Feed], Outputs], export: Export, max_batch: int, fixed: Feed) -> str | None:
+    """How the answers of `other` differ, for a person; None if they agree. fixed: inputs beside the signature's. Errors are those of `other`."""
     largest: dict[int, float] = {}
     for feed in _trials(export.signature, max_batch):
         try:
@@ -28,7 +28,7 @@ def disagreement(cpu: Callable[[Feed], Outputs], other: Callable[[Feed], Outputs
             continue
         if problem := _difference(expected, other(feed | fixed), TOLERANCE[export.precision], largest):
             return problem
-    return "" if largest else "its answers cannot be compared with the CPU's, because the model refuses the made-up inputs"
+    return None if largest else "its answers cannot be compared with the CPU's, because the model refuses the made-up inputs"
 
 
 def _trials(signature: Signature, max_batch: int) -> Iterator[Feed]:
@@ -44,7 +44,7 @@ def _trials(signature: Signature, max_batch: int) -> Iterator[Feed]:
         yield feed
 
 
-def _difference(expected: Sequence[NDArray[Any]], got: Sequence[NDArray[Any]], tolerance: float, largest: dict[int, float]) -> str:
+def _difference(expected: Sequence[NDArray[Any]], got: Sequence[NDArray[Any]], tolerance: float, largest: dict[int, float]) -> str | None:
     """largest: by output, of all trials so far, since a single value may be near 0 by chance. It is updated."""
     if [(each.dtype, each.shape) for each in expected] != [(each.dtype, each.shape) for each in got]:
         return "its outputs have other types or shapes than the CPU's"
@@ -57,4 +57,4 @@ def _difference(expected: Sequence[NDArray[Any]], got: Sequence[NDArray[Any]], t
         allowed = tolerance if output.dtype.kind == "f" else 0.0
         if (error := float(np.abs(other - right).max(initial=0.0)) / scale) > allowed:
             return f"its answers differ from the CPU's by {100 * error:.2g} % of the largest value, and {100 * allowed:g} % are allowed"
-    return ""
+    return None

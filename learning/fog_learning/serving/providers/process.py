@@ -48,8 +48,8 @@ class ProviderProcess:
 
     def __init__(self, provider: str, limits: Limits, module: str = "fog_learning.serving.providers.child") -> None:
         self._provider, self._limits, self._module = provider, limits, module
-        self.why = ""
-        """Why it has ended."""
+        self.why: str | None = None
+        """Why it has ended; None while it runs."""
         self._socket, self._theirs = socket.socketpair()
         weakref.finalize(self, self._socket.close)
         self._turn = threading.Lock()
@@ -146,7 +146,7 @@ class ProviderProcess:
         if process is not None:
             process.wait()
 
-    def _reason_to_end(self, process: subprocess.Popen[bytes]) -> str:
+    def _reason_to_end(self, process: subprocess.Popen[bytes]) -> str | None:
         (due, limit_s), most = self._due, self._limits.memory_bytes
         if (code := process.poll()) is not None:
             return f"its process ended: {signal.strsignal(-code) if code < 0 else f'exit code {code}'}"
@@ -161,7 +161,7 @@ class ProviderProcess:
             self._live.difference_update(dropped)
             self._send({"do": "drop", "graphs": dropped}, {}, self._limits.run_s)
             threading.Thread(target=self._discard, name=self._provider, daemon=True).start()
-        return "" if self._live else "it has no graph left"
+        return None if self._live else "it has no graph left"
 
 
 class RemoteGraph:

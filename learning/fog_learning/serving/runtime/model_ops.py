@@ -126,12 +126,12 @@ def _alone(session: ModelSession, feed: Feed, options: Terminable) -> InferTenso
     return result
 
 
-def _problem(signature: Signature, feed: Feed) -> str:
-    """Which values the signature forbids; '' if none."""
+def _problem(signature: Signature, feed: Feed) -> str | None:
+    """Which values the signature forbids; None if none."""
     for name, array in feed.items():
         if problem := values_problem(signature, name, array):
             return problem
-    return ""
+    return None
 
 
 def _tensors(signature: Signature, outputs: Sequence[NDArray[Any]]) -> InferTensors:

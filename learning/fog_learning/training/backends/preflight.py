@@ -71,7 +71,7 @@ def step_on_zeros(module: nn.Module, spec: ModelSpec, dtype: torch.dtype) -> Non
     module.eval()
 
 
-def step_on_rows(backend: TensorBackend, slot: int) -> str:
+def step_on_rows(backend: TensorBackend, slot: int) -> str | None:
     """Train on two rows of the slot as the job's method does, and rate a user's module on them. A sentence for a person if that fails."""
     small, spec = backend.with_batches(2), backend.models.spec
     x, _ = small.batches.at(slot, 0)
@@ -101,7 +101,7 @@ def step_on_rows(backend: TensorBackend, slot: int) -> str:
             else ""
         )
         return framed(f"model {spec.name} fails in a training step on {len(x)} rows of this node: ", problem_of(error), advice and f"; {advice}")
-    return ""
+    return None
 
 
 def column_problems(job: JobFile, dataset: Dataset, examples: ExampleSet) -> list[str]:
@@ -343,11 +343,11 @@ def _too_few_outputs(job: JobFile, dataset: Dataset, max_label: int, outputs: in
     )
 
 
-def _telling(job: JobFile, dataset: Dataset) -> str:
-    """Return what the job would have to be told about private rows; '' if nothing."""
+def _telling(job: JobFile, dataset: Dataset) -> str | None:
+    """Return what the job would have to be told about private rows; None if nothing."""
     if column := next((each.name for each in dataset.columns if each.kind == "word"), ""):
         return f"privacy.dp: the vocabulary of column {column} would get no noise; leave it out with data.ignore, or write it as numbers"
-    return f"data.scale: under privacy.dp {MEASURED_SCALE}" if job.data.scale == "shared" and dataset.scale is None else ""
+    return f"data.scale: under privacy.dp {MEASURED_SCALE}" if job.data.scale == "shared" and dataset.scale is None else None
 
 
 def _rounded(backend: TensorBackend, dataset: Dataset, slot: int) -> tuple[list[str], list[str]]:

@@ -156,7 +156,7 @@ class FileRows:
         self._job, self._roster_size, self._device, self._read = job, roster_size, device, read
         self._withholds = withholds and job.evaluation.where == "federated" and not job.data.views
         self._dataset: Dataset | None = None
-        self._facts: tuple[Shape, int, int, str] | None = None
+        self._facts: tuple[Shape, int, int, str | None] | None = None
         """(input shape, classes, test rows, why rows have no ids) of the data set."""
         self._examples: ExampleSet | None = None
         self._told: Inputs | None = None
@@ -301,14 +301,14 @@ class FileRows:
             self.keep({slot} if slot >= 0 else set(), test=part == "test")
         return self._rows[part, slot]
 
-    def _known(self) -> tuple[Shape, int, int, str]:
+    def _known(self) -> tuple[Shape, int, int, str | None]:
         if self._facts is None:
             self.dataset()
         assert self._facts is not None
         return self._facts
 
-    def _mixed(self) -> str:
-        """The views' channels if their shapes differ, for a person; '' if not."""
+    def _mixed(self) -> str | None:
+        """The views' channels if their shapes differ, for a person; None if not."""
         return unequal(self._job.data.seen, self._known()[0])
 
     def _numbers(self, slot: int) -> tuple[Index, Index]:

@@ -106,8 +106,8 @@ def passing(gates: Mapping[str, RowGate] = {}) -> Puppets:
 class Open(RowGate):
     """Of a node that asks nobody."""
 
-    def refusal(self, *asked: Any) -> str:
-        return ""
+    def refusal(self, *asked: Any) -> str | None:
+        return None
 
 
 def test_rows_that_are_passed_on_need_the_consent_of_their_owners_to_the_receiver():
@@ -134,7 +134,7 @@ def test_rows_on_their_way_stay_if_an_owner_withdraws_its_consent():
 def test_nodes_on_the_same_terms_are_looked_at_once(monkeypatch: pytest.MonkeyPatch):
     asked = []
 
-    def refusal(*pair: Any) -> str:
+    def refusal(*pair: Any) -> str | None:
         asked.append(pair)
         return row_refusal(*pair)
 

@@ -88,6 +88,6 @@ def test_what_examples_do_not_have_is_refused():
 
 def test_views_differ_in_shape_as_far_as_that_is_known():
     views = {"a": View(channels=[0, 1]), "b": View()}
-    assert unequal(views, None) == unequal(views, (2, 8)) == ""
+    assert unequal(views, None) is None and unequal(views, (2, 8)) is None
     assert unequal(views, (3, 8)) == "a: 2, b: 3 channels or columns"
     assert unequal({**views, "c": View(channels=[0])}, None) == "a: 2, b: all, c: 1 channels or columns"

@@ -153,7 +153,7 @@ def _check_ends(parts: Sequence[_Part], at: int, column: Column) -> None:
             raise typed.Wrong(end - 1, f"{fault}, since {why}; {remedy}", f"{fault}; {remedy}")
 
 
-def _cut_short(column: Column, row: int) -> str:
+def _cut_short(column: Column, row: int) -> str | None:
     value = column.values[row]
     if column.kind == "word" and value >= 0:
         counts, word = np.bincount(column.values[column.values >= 0]), column.words[value]
@@ -166,7 +166,7 @@ def _cut_short(column: Column, row: int) -> str:
         others = others[np.isfinite(others)]
         if len(others) >= 10 and float(value).is_integer() and others.min() >= 10 and 0 < 5 * abs(value) < others.min():
             return f"{value:g} has fewer digits than all other values (the smallest is {others.min():g})"
-    return ""
+    return None
 
 
 def _check_totals(parts: Sequence[_Part], columns: Mapping[int, Column], where: _Places) -> None:

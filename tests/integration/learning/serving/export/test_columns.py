@@ -106,7 +106,7 @@ def posted(**changes: Any) -> bytes:
 
 def tensors(**changes: Any) -> InferTensors:
     inputs = parse_request(posted(**changes), signature=session().signature).inputs
-    assert request_problem(InferRequest(inputs), session().signature) == ""
+    assert request_problem(InferRequest(inputs), session().signature) is None
     return inputs
 
 

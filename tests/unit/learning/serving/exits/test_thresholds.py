@@ -77,7 +77,7 @@ def test_each_refusal_names_its_remedy():
 def test_a_table_that_cannot_be_true_is_found():
     export = two_heads()
     table = export.exit_table
-    assert table is not None and table_problem(export) == ""
+    assert table is not None and table_problem(export) is None
     first, *others = table.counts
     for changes, said in (
         ({"counts": tuple(others)}, "not that of the model's side heads"),
