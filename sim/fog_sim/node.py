@@ -278,9 +278,9 @@ class SimNode:
                 case agent_effects.SaveIncarnation(job, incarnation, submitted_at):
                     self.disk.incarnations[job], self.disk.submitted[job] = incarnation, submitted_at
                 case agent_effects.StoreTable(job, assigned):
-                    core.on_stored(job, "" if self.disk.write_table(job, assigned) else FULL, self.world.kernel.now)
+                    core.on_stored(job, None if self.disk.write_table(job, assigned) else FULL, self.world.kernel.now)
                 case agent_effects.StoreEnds(ends):
-                    core.on_stored("", "" if self.disk.write_ends(ends) else FULL, self.world.kernel.now)
+                    core.on_stored("", None if self.disk.write_ends(ends) else FULL, self.world.kernel.now)
                 case agent_effects.StartWorker(job, incarnation):
                     self.workers[job] = SimWorker(self, job, incarnation)
                 case agent_effects.AssignWorker(job, desired):

@@ -173,7 +173,7 @@ def energy_source(config: AgentConfig, gauges: Gauges) -> str:
     if (why := meter.silent.get(name, ON_MAINS)) != ON_MAINS:
         raise ConfigError(f"energy.reader: this machine has no readable {name} ({why}); use auto or model, or give this user the right to read it")
     resting = ", while the battery is not discharging" if ON_MAINS in meter.silent.values() else ""
-    return meter.warning.removeprefix("energy is ") or f"{meter.source or 'unknown'}{resting}"
+    return meter.warning.removeprefix("energy is ") if meter.warning else f"{meter.source or 'unknown'}{resting}"
 
 
 def _sensors(config: AgentConfig, gauges: Gauges, measured: dict[str, float]) -> str:

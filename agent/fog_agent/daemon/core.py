@@ -306,7 +306,7 @@ class AgentCore:
             if files.on_frame(now, payload):
                 self._files_changed(now)
 
-    def on_unsealed(self, digest: str, why: str, now: float) -> None:
+    def on_unsealed(self, digest: str, why: str | None, now: float) -> None:
         """why: as in FileFetch.on_opened."""
         if (files := self._supervisor.files) is not None and files.on_unsealed(now, digest, why):
             self._files_changed(now)

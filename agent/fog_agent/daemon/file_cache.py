@@ -147,7 +147,7 @@ class FileCache:
         wanted.fetch.on_frame(now, payload)
         return self._settle(now, wanted, wanted.fetch)
 
-    def on_unsealed(self, now: float, digest: str, why: str) -> bool:
+    def on_unsealed(self, now: float, digest: str, why: str | None) -> bool:
         """The answer to UnsealPieces; returns whether a try has ended."""
         self._unsealing.discard(digest)
         ended = False
@@ -221,7 +221,7 @@ class FileCache:
         elif fetch.disk_full and self._delete_unused(0):
             wanted.due = now
         else:
-            state = FileState(fetch.file, fetch.have_bytes, fetch.why, wanted.state.failures + 1)
+            state = FileState(fetch.file, fetch.have_bytes, fetch.why or "", wanted.state.failures + 1)
             self._fail(now, wanted, state, BACKOFF_MAX_S if fetch.came_bytes else FREE_BACKOFF_MAX_S)
         return True
 

@@ -187,8 +187,8 @@ def plane_of(route: topics.Route, host: Host, tier: str) -> str:
     return "up" if TIERS.index(tier) >= TIERS.index(sender) else "down"
 
 
-def blame(host: Host, node: str, why: str) -> list[Note]:
-    """A line of the log about frames of that node that are dropped: at the 8th, 16th, 32nd … why: of this frame; '' if it was taken."""
+def blame(host: Host, node: str, why: str | None) -> list[Note]:
+    """A line of the log about frames of that node that are dropped: at the 8th, 16th, 32nd … why: of this frame; None if it was taken."""
     count = host.endpoint.blamed.get(node, 0)
     if not why or count < 8 or count.bit_count() > 1:
         return []

@@ -69,7 +69,7 @@ class Uploads:
         if upload.peer == peer:
             upload.heard_at = now
         fetch = upload.fetch
-        return UploadState(state="stored" if fetch.done else "failed" if fetch.why else "receiving", have_bytes=fetch.have_bytes, why=fetch.why)
+        return UploadState(state="stored" if fetch.done else "failed" if fetch.why else "receiving", have_bytes=fetch.have_bytes, why=fetch.why or "")
 
     def under_way(self) -> set[str]:
         return {digest for digest, upload in self._uploads.items() if not upload.fetch.ended}

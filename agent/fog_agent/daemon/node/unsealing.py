@@ -18,19 +18,19 @@ class Unsealed(Struct, frozen=True):
     """The child for a file has ended."""
 
     digest: str
-    why: str = ""
-    """Not '': why some pieces were not opened."""
+    why: str | None = None
+    """Why some pieces were not opened; None if all were."""
 
 
 def unseal_later(identity: IdentityConfig, state_dir: Path, digest: str, on_event: Callable[[Unsealed], None]) -> None:
     def work() -> None:
         output, failure = run_module(__name__, str(state_dir), digest, identity.ca, identity.certificate, identity.key)
-        on_event(Unsealed(digest, f"its pieces cannot be opened: {failure}" if failure else output.decode(errors="replace")))
+        on_event(Unsealed(digest, f"its pieces cannot be opened: {failure}" if failure else output.decode(errors="replace") or None))
 
     threading.Thread(target=work, name="sealed pieces", daemon=True).start()
 
 
-def _unseal(state_dir: str, digest: str, *identity: str) -> str:
+def _unseal(state_dir: str, digest: str, *identity: str) -> str | None:
     """Returns `Unsealed.why`."""
     from fog_common.files.folder import FileFolder
     from fog_common.files.sealed_chunks import PieceOpener, open_spool
@@ -43,4 +43,4 @@ def _unseal(state_dir: str, digest: str, *identity: str) -> str:
 
 
 if __name__ == "__main__":
-    sys.stdout.write(_unseal(*sys.argv[1:]))
+    sys.stdout.write(_unseal(*sys.argv[1:]) or "")

@@ -76,7 +76,7 @@ def test_a_file_arrives_and_the_broker_reads_none_of_it(terms: PieceTerms):
 def test_a_node_without_a_certificate_gets_a_file_only_during_a_migration(insecure: bool, unsealed: tuple[str, ...], sent: bool):
     seen: list[bytes] = []
     fetch = fetched(coordinator(FileGrant({FILE.digest}, None, unsealed), insecure), PieceTerms(), seen=seen)
-    assert (fetch.done, is_readable(seen), "fogctl enroll" in fetch.why) == (sent, sent, not sent)
+    assert (fetch.done, is_readable(seen), "fogctl enroll" in (fetch.why or "")) == (sent, sent, not sent)
 
 
 def test_a_node_with_a_certificate_gets_the_files_of_an_unsealed_job_sealed():

@@ -127,7 +127,7 @@ def test_a_sealed_file_counts_once_one_child_has_opened_it():
     assert node.wait(10.0).deploy(2).deploy(1).children == [digest, node.files[2].digest] and not any(node.told)
     sent_bytes = node.sent_bytes
     open_spool(node.disk, digest, PieceOpener(keys))
-    node.core.on_unsealed(digest, "", node.now)
+    node.core.on_unsealed(digest, None, node.now)
     assert node.wait(1.0).told[-1] and node.held == [1] and node.sent_bytes == sent_bytes
 
 

@@ -121,14 +121,14 @@ def test_a_fall_to_the_model_is_said_once_it_lasts_and_so_is_its_end(tmp_path: P
     meter = Meter(MODEL, jetson_tree(tmp_path), wait_s=PATIENCE_S)
     meter.sample(0.0, 0.0)
     tree(tmp_path, **{CURRENT: "99999999999"})
-    assert meter.sample(1.0, 0.0) == {"modelled": 2.0} and (meter.source, meter.warning) == ("measured ina3221", "")
+    assert meter.sample(1.0, 0.0) == {"modelled": 2.0} and (meter.source, meter.warning) == ("measured ina3221", None)
     meter.sample(20.0, 0.0)
     assert meter.source == "modelled"
     assert meter.warning == "energy is modelled, because the sensor ina3221 cannot be read (its readings are implausible); see `fogctl docs energy`"
     jetson_tree(tmp_path)
     meter.sample(21.0, 0.0)
     assert meter.sample(22.0, 0.0) == {"modelled": 42.0, "measured": pytest.approx(10.0)}
-    assert (meter.source, meter.warning) == ("measured ina3221", "")
+    assert (meter.source, meter.warning) == ("measured ina3221", None)
 
 
 def test_a_sensor_that_answers_every_other_time_measures_nothing_and_is_named(tmp_path: Path) -> None:
